@@ -1,5 +1,6 @@
 """The API's definitions: the protocol files against buf's rules and their baseline, and a node against its OpenAPI."""
 
+import json
 import sys
 
 import pytest
@@ -120,4 +121,21 @@ def test_node_follows_its_openapi_document(node, folder):
     ]
     processes.run(
         *program, *flags, env={"PYTHONPATH": tools.SCHEMATHESIS.folder}, cwd=folder
+    )
+
+
+@pytest.mark.needs(tools.BUF, tools.PROTOC_GEN_GO)
+def test_the_go_messages_are_generated_from_the_protocol(folder, assert_current):
+    """The plugin for llm-d needs only the messages of `Match`."""
+    generator = {
+        "local": str(tools.PROTOC_GEN_GO / "protoc-gen-go"),
+        "out": str(folder),
+        "opt": "paths=source_relative",
+    }
+    template = json.dumps({"version": "v2", "plugins": [generator]})
+    source = "kvindex/v1/match.proto"
+    buf("generate", "--template", template, "--path", source, cwd=PROTO)
+    assert_current(
+        ROOT / "integrations/llm-d/internal/kvindexv1/match.pb.go",
+        (folder / "kvindex/v1/match.pb.go").read_text(),
     )

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 import yaml
 
-from rig import ROOT, chart, pages, processes, release, tools, web
+from rig import ROOT, chart, llm_d, pages, processes, release, tools, web
 from rig.background import repeating
 from rig.istio import RECORDING, Istio, apply_envoy_filter, istiod_inputs
 from rig.kubernetes import PATIENCE, Kubernetes, has_condition
@@ -175,7 +175,7 @@ def new_chat(**fields):
 def assert_step_5_makes_a_job_sheddable(site):
     step = pages.section(GUIDE, "5. Set priorities")
     (install_crd,) = pages.code_blocks(step, "sh")
-    site.shell(re.sub(r"https://\S+/", f"{tools.LLM_D_CRDS.path}/", install_crd))
+    site.shell(re.sub(r"https://\S+/", f"{llm_d.crds()}/", install_crd))
     site.shell("kubectl wait crd --all --for=condition=Established")
     (site.folder / "nightly.yaml").write_text(pages.code_blocks(step, "yaml")[0])
     site.shell("kubectl apply -f nightly.yaml")
@@ -190,7 +190,7 @@ def assert_step_5_makes_a_job_sheddable(site):
     until("the job is served again", lambda: site.status(nightly) == 200)
 
 
-@pytest.mark.provided(tools.LLM_D_CRDS)
+@pytest.mark.needs(llm_d.SOURCES)
 @pytest.mark.parametrize("gateway_namespace", [NAMESPACE, "edge"])
 def test_the_guide_gives_a_hit_and_restarts_lose_no_request(
     release_files, gateway_namespace, record
@@ -272,7 +272,7 @@ def assert_recording_is_current(without_filter, with_filter, write):
     assert with_filter == without_filter | {"picker": patched}
 
 
-@pytest.mark.provided(tools.LLM_D_CHART)
+@pytest.mark.needs(llm_d.SOURCES)
 def test_the_pickers_take_over_the_pool_of_llm_ds_chart(release_files):
     site = Site(release_files, "edge")
     values = {
@@ -285,7 +285,7 @@ def test_the_pickers_take_over_the_pool_of_llm_ds_chart(release_files):
         },
     }
     site.shell(
-        f"helm install llama {tools.LLM_D_CHART.path} -n {NAMESPACE} -f -",
+        f"helm install llama {llm_d.gateway_chart()} -n {NAMESPACE} -f -",
         input=json.dumps(values),
     )
     small = "requests: {cpu: 100m, memory: 256Mi}"

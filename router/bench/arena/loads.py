@@ -50,7 +50,9 @@ class Fleet:
             *("--max-num-seqs", self.slots),
         ]
         env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1} | FASTOKENS_ENV
-        events = {"has_events": self.has_events, "events": {"buffer_steps": 100}}
+        # llm-d reads the model's name from the topic.
+        publisher = {"buffer_steps": 100, "topic": f"kv@engine@{MODEL}"}
+        events = {"has_events": self.has_events, "events": publisher}
         kind = VllmWithModel if self.has_model else Vllm
         engines = [kind(*flags, **events, env=env) for _ in range(self.engines)]
         for engine in engines:

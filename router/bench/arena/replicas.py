@@ -139,23 +139,23 @@ ENTRIES = {
 class Run:
     """The clients of a case, and its router. Starts the router in the current scope."""
 
-    def __init__(self, case, entry, engines):
+    def __init__(self, case, router, engines):
         self._load = LOADS[case.load]
-        self._router = entry.router
+        self._router = router
         self._engines = engines
         self._names_sessions = case.load != DOCUMENTS
         self._seed = case.seed
         numbers = range(self._load.clients)
         self._clients = [Client(self._load, case.seed, number) for number in numbers]
         self._load.set_speed(engines)
-        self._start_routers()
+        self._use(self._router.start(engines, self._load.fleet))
         for engine in engines:
             engine.clear_cache()
 
     def play(self, phase):
         """Sends the requests of a phase, and returns its figures. Times are in seconds."""
         if phase == ROUTERS_RESTARTED:
-            self._restart_routers()
+            self.restart_routers()
         elif phase == ENGINE_RESTARTED:
             self._restart_engine()
         requests = Counter(self._engines, "request_success_total")
@@ -186,7 +186,7 @@ class Run:
                     engine = destinations.choice(self._engines)
                     client.ask(engine.address, self._headers)
                 else:
-                    replica = destinations.choice(self._addresses)
+                    replica = destinations.choice(self.addresses)
                     answers.append(client.ask(replica, self._headers))
                 client.pause()
             return answers
@@ -199,15 +199,14 @@ class Run:
         session_id = {"x-session-id": session} if self._names_sessions else {}
         return session_id | self._router.headers(messages)
 
-    def _start_routers(self):
-        self._addresses = self._router.start(self._engines, self._load.fleet)
-        wait_until_all_engines_are_used(self._addresses, self._engines)
+    def _use(self, addresses):
+        self.addresses = addresses
+        wait_until_all_engines_are_used(addresses, self._engines)
 
-    def _restart_routers(self):
-        """Kills all replicas, and kvindex's node too. The engines keep their caches."""
-        for process in processes.scopes[-1].processes:
-            processes.kill(process)
-        self._start_routers()
+    def restart_routers(self):
+        """Replaces all replicas. The engines keep their caches."""
+        fleet = self._load.fleet
+        self._use(self._router.restart(self.addresses, self._engines, fleet))
 
     def _restart_engine(self):
         engine = self._engines[-1]
@@ -222,7 +221,7 @@ class Run:
 def measure(case, entry, engines):
     """Runs a case. Returns the figures of each phase, and how busy the machine was in the steady one."""
     with processes.scope("replicas/" + re.sub(r"\W+", "-", str(case))):
-        run = Run(case, entry, engines)
+        run = Run(case, entry.router, engines)
         run.play(WARM_UP)
         ticks_before = CpuTicks.read()
         phases = {STEADY.name: run.play(STEADY)}

@@ -1,23 +1,22 @@
 """The routers that the arena compares, with their settings.
 
-Peers are installed from their makers' wheels. llm-d's picker has none, so the variable EPP gives its path.
+Peers are installed from their makers' wheels. llm-d's picker has none, and is built from integrations/llm-d.
 """
 
 import hashlib
 import json
 import sys
-import threading
 import time
 import zlib
 from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
 from typing import ClassVar
 
-import zmq
-
 from bench.node.dynamo import DYNAMO
-from rig import KVINDEX, gateway, processes, tools, web
+from rig import KVINDEX, gateway, llm_d, processes, tools, web
 from rig.engines import BLOCK_SIZE, MODEL
+from rig.llm_d import plugin
 from rig.node import Node
 from rig.own_router import EXAMPLES, MatchRouter
 from rig.processes import ports, until
@@ -39,6 +38,12 @@ class Router:
     def start(self, engines, fleet):
         """Starts the router in the current scope, and returns the addresses of its replicas."""
         raise NotImplementedError
+
+    def restart(self, addresses, engines, fleet):
+        """Kills the replicas at `addresses`, and kvindex's node too. Returns the addresses of new replicas."""
+        for process in processes.scopes[-1].processes:
+            processes.kill(process)
+        return self.start(engines, fleet)
 
     def headers(self, messages):
         """Returns the headers that a client must add for this router."""
@@ -294,15 +299,6 @@ class Dynamo(Router):
         )
 
 
-class PickerEnvoy(gateway.Envoy):
-    """The shipped configuration, with the one name of the health service that both pickers have."""
-
-    def _point_at(self, pickers, cluster):
-        super()._point_at(pickers, cluster)
-        check = cluster["health_checks"][0]["grpc_health_check"]
-        check["service_name"] = "envoy.service.ext_proc.v3.ExternalProcessor"
-
-
 @dataclass(frozen=True)
 class KvindexPicker(Router):
     """One node, and `kvindex picker serve` behind Envoy."""
@@ -315,141 +311,203 @@ class KvindexPicker(Router):
         node = start_node(engines)
         picker = gateway.Picker(node, "--plaintext")
         picker.wait("indexed_endpoints", len(engines))
-        return [PickerEnvoy([picker], engines).address]
+        return [llm_d.Envoy([picker], engines).address]
 
 
-class LlmDPicker:
-    """llm-d's endpoint picker as a plain process, which reads its engines from a file."""
+# The smallest block of llm-d's approximate index, in tokens.
+APPROXIMATE_BLOCK_SIZE = 64
 
-    uses_tls = False
 
-    def __init__(self, plugins, profile, engines, scrape_interval):
-        self.port = next(ports)
-        metrics_port = next(ports)
-        self.metrics = f"127.0.0.1:{metrics_port}"
+class Index(Enum):
+    """The source of llm-d's prefix matches."""
+
+    # llm-d's default. Each picker remembers where it has sent prompts.
+    APPROXIMATE = "approximate"
+    # Each picker subscribes to the engines' KV events.
+    PRECISE = "precise"
+    # The same, with one index in Redis for all pickers.
+    REDIS = "precise in Redis"
+    KVINDEX = "kvindex"
+
+    @property
+    def producer(self):
+        """Returns the type of the plugin that produces the matches."""
+        match self:
+            case Index.APPROXIMATE:
+                return "approx-prefix-cache-producer"
+            case Index.KVINDEX:
+                return llm_d.KVINDEX_PRODUCER
+            case _:
+                return "precise-prefix-cache-producer"
+
+
+class LlmDPool:
+    """llm-d's pickers behind one Envoy, which asks them in turn, and the Redis server and node that they use."""
+
+    def __init__(self, settings, engines, fleet):
+        self._settings = settings
+        self._fleet = fleet
+        self._engines = engines
+        self._index = settings.index
+        self._shares_load = settings.replicas > 1
+        if self._shares_load or self._index == Index.REDIS:
+            self._redis = start_redis()
+        if self._index == Index.KVINDEX:
+            self._node = start_node(engines, has_disk=True)
+        self._start_pickers()
+
+    def restart_pickers(self):
+        """Kills all pickers and Envoy, and starts new ones."""
+        for program in self._envoy, *self._pickers:
+            processes.kill(program.process)
+        self._start_pickers()
+
+    @property
+    def address(self):
+        return self._envoy.address
+
+    def check(self):
+        """Without events or without the node, the pickers would still route, by their own requests."""
+        for picker in self._pickers:
+            if self._index == Index.KVINDEX:
+                series = "kvindex_plugin_requests_total"
+                share = picker.metric(series, result="matched") / picker.metric(series)
+                assert share > 0.9, f"few matches; see {picker.process.log}"
+            elif self._index != Index.APPROXIMATE:
+                series = "llm_d_epp_kv_cache_events_messages_received_total"
+                assert picker.metric(series), f"no KV events; see {picker.process.log}"
+
+    def _start_pickers(self):
+        # llm-d finds an engine's events by adding its rank to one port. Here all engines share a host.
+        first_port = self._engines[0].event_port
         endpoints = [
-            {"name": engine.worker_id, "address": engine.host, "port": str(engine.port)}
-            for engine in engines
+            llm_d.endpoint(engine.address, rankIndex=engine.event_port - first_port)
+            for engine in self._engines
         ]
-        file = processes.folder() / "endpoints.json"
-        file.write_text(json.dumps({"endpoints": endpoints}))
-        config = {
-            "apiVersion": "llm-d.ai/v1alpha1",
-            "kind": "EndpointPickerConfig",
-            "plugins": [*plugins, plugin("file-discovery", path=str(file))],
-            "schedulingProfiles": [{"name": "default", "plugins": profile}],
-            "dataLayer": {"discovery": {"pluginRef": "file-discovery"}},
-        }
-        self.process = processes.start(
-            "llm-d",
-            *(tools.LLM_D_PICKER.path, "--config-text", json.dumps(config)),
-            *("--grpc-port", self.port, "--metrics-port", metrics_port),
-            *("--grpc-health-port", next(ports), "--health-checking"),
-            *("--pool-name=arena", "--pool-namespace=arena"),
-            *("--secure-serving=false", "--tracing=false"),
-            f"--refresh-metrics-interval={scrape_interval}",
+        flags = [
+            f"--refresh-metrics-interval={self._settings.scrape_interval}",
+            # `redis-syncer` is an alpha plugin.
+            "--allow-experimental-plugins",
+        ]
+        self._pickers = [
+            llm_d.Picker(self._config(), endpoints, *flags)
+            for _ in range(self._settings.replicas)
+        ]
+        for picker in self._pickers:
+            picker.wait_until_ready()
+        self._envoy = llm_d.Envoy(self._pickers, self._engines)
+
+    def _config(self):
+        producer = self._index.producer
+        plugins = self._index_plugins()
+        plugins.append(
+            plugin("inflight-load-producer", prefixMatchInfoProducerName=producer)
         )
-
-
-def plugin(kind, **parameters):
-    return {"type": kind, "parameters": parameters}
-
-
-@dataclass(frozen=True)
-class LlmD(Router):
-    """llm-d's picker behind Envoy. `stages` are its filters and scorers, each as a plugin and its weight or None."""
-
-    stages: tuple
-    reads_events: bool = False
-    scrape_interval: str = "50ms"
-    # Maps the address of each Envoy to its picker.
-    _pickers: ClassVar[dict] = {}
-
-    def install(self):
-        tools.ENVOY.install()
-        return file_digest(tools.LLM_D_PICKER.path)
-
-    def start(self, engines, fleet):
-        events = f"tcp://127.0.0.1:{next(ports)}"
-        plugins = event_index(engines[0], events) if self.reads_events else [*ESTIMATES]
         profile = []
-        for stage, weight in self.stages:
+        for stage, weight in self._settings.stages:
             plugins.append(stage)
             profile.append(
                 {"pluginRef": stage["type"]} | ({"weight": weight} if weight else {})
             )
-        picker = LlmDPicker(plugins, profile, engines, self.scrape_interval)
-        if self.reads_events:
-            arguments = engines, events, picker.process
-            threading.Thread(target=relay_events, args=arguments, daemon=True).start()
-        until(
-            "llm-d listens",
-            lambda: web.send(picker.metrics, "/"),
-            process=picker.process,
+        data_layer = {}
+        if self._index in (Index.PRECISE, Index.REDIS):
+            source = "endpoint-notification-source"
+            plugins.append(plugin(source))
+            data_layer["sources"] = [
+                {"pluginRef": source, "extractors": [{"pluginRef": producer}]}
+            ]
+        if self._shares_load:
+            plugins.append(plugin("redis-syncer", address=self._redis))
+            data_layer["crossReplica"] = {"syncerPluginRef": "redis-syncer"}
+        return {
+            "plugins": plugins,
+            "schedulingProfiles": [{"name": "default", "plugins": profile}],
+            "dataLayer": data_layer,
+        }
+
+    def _index_plugins(self):
+        producer = self._index.producer
+        if self._index == Index.APPROXIMATE:
+            # By default, llm-d counts the engine's blocks as its own larger ones, and remembers evicted prompts.
+            capacity = self._fleet.cache_tokens // APPROXIMATE_BLOCK_SIZE
+            sizes = {
+                "blockSizeTokens": APPROXIMATE_BLOCK_SIZE,
+                "lruCapacityPerServer": capacity,
+            }
+            return [plugin(producer, autoTune=False, **sizes)]
+        if self._index == Index.KVINDEX:
+            return [llm_d.TOKENS, plugin(producer, nodes=[self._node.address])]
+        first = self._engines[0]
+        sockets = {
+            "socketPort": first.event_port,
+            "replaySocketPort": first.replay_port,
+        }
+        precise = plugin(
+            producer,
+            tokenProcessorConfig={
+                "blockSizeTokens": BLOCK_SIZE,
+                "hashAlgorithm": "xxh64",
+            },
+            speculativeIndexing=True,
+            kvEventsConfig={"discoverPods": True, "podDiscoveryConfig": sockets},
         )
-        address = PickerEnvoy([picker], engines).address
-        self._pickers[address] = picker
-        return [address]
+        if self._index == Index.REDIS:
+            store = {"redisConfig": {"address": self._redis}}
+            precise["parameters"]["indexerConfig"] = {"kvBlockIndexConfig": store}
+        return [llm_d.TOKENS, precise]
+
+
+def start_redis():
+    """Starts a Redis server without persistence, and returns its address."""
+    port = next(ports)
+    process = processes.start(
+        f"redis-{port}",
+        tools.REDIS / "bin/redis-server",
+        *("--bind", "127.0.0.1", "--port", port, "--save", ""),
+    )
+    until("Redis listens", lambda: processes.listens(port), process=process)
+    return f"127.0.0.1:{port}"
+
+
+@dataclass(frozen=True)
+class LlmD(Router):
+    """llm-d's picker behind Envoy. `stages` are its filters and scorers, each as a plugin and its weight or None.
+
+    Several replicas share their load through Redis.
+    """
+
+    stages: tuple
+    index: Index = Index.APPROXIMATE
+    replicas: int = 1
+    scrape_interval: str = "50ms"
+    # Maps the address of each Envoy to its pool.
+    _pools: ClassVar[dict] = {}
+
+    def install(self):
+        for tool in tools.ENVOY, tools.REDIS, llm_d.PICKER:
+            tool.install()
+        node = file_digest(KVINDEX) if self.index == Index.KVINDEX else ""
+        return file_digest(llm_d.PROGRAM) + node
+
+    def start(self, engines, fleet):
+        return self._remember(LlmDPool(self, engines, fleet))
+
+    def restart(self, addresses, engines, fleet):
+        """Unlike with other routers, the node keeps running, as does Redis."""
+        (address,) = addresses
+        pool = self._pools[address]
+        pool.restart_pickers()
+        return self._remember(pool)
+
+    def _remember(self, pool):
+        self._pools[pool.address] = pool
+        return [pool.address]
 
     def check(self, address, cached_tokens):
-        """If its index got no events, llm-d would still run, as an easy peer."""
-        if not self.reads_events:
-            return
-        series = "llm_d_router_epp_kv_cache_index_max_pod_hit_count_total"
-        foreseen = web.metric(self._pickers[address].metrics, series) * BLOCK_SIZE
-        batches = "llm_d_router_epp_kv_cache_events_messages_received_total"
-        has_events = web.metric(self._pickers[address].metrics, batches) > 0
-        assert has_events and foreseen >= cached_tokens / 2, (
-            f"llm-d foresaw only {foreseen:.0f} of {cached_tokens} cached tokens, "
-            f"or got no KV events; see its log in {processes.folder()}"
-        )
+        self._pools[address].check()
 
 
-# Without events, llm-d estimates the caches from the requests that it has routed.
-ESTIMATES = plugin("approx-prefix-cache-producer"), plugin("inflight-load-producer")
-EVENT_INDEX = "precise-prefix-cache-producer"
-
-
-def event_index(tokenizer, endpoint):
-    """Returns the plugins of llm-d's index of KV events, which binds `endpoint`."""
-    return [
-        plugin(
-            "token-producer",
-            modelName=MODEL,
-            vllm={"url": f"http://{tokenizer.address}"},
-        ),
-        plugin(
-            EVENT_INDEX,
-            tokenProcessorConfig={"blockSizeTokens": BLOCK_SIZE},
-            speculativeIndexing=True,
-            indexerConfig={"kvBlockIndexConfig": {"enableMetrics": True}},
-            kvEventsConfig={"zmqEndpoint": endpoint, "discoverPods": False},
-        ),
-        plugin("inflight-load-producer", prefixMatchInfoProducerName=EVENT_INDEX),
-    ]
-
-
-def relay_events(engines, destination, process):
-    """Forwards the engines' events while `process` runs, with the topic from which llm-d reads engine and model."""
-    context = zmq.Context()
-    sender = context.socket(zmq.PUB)
-    sender.connect(destination)
-    poller = zmq.Poller()
-    topics = {}
-    for engine in engines:
-        receiver = context.socket(zmq.SUB)
-        receiver.subscribe(b"")
-        receiver.connect(f"tcp://{engine.host}:{engine.event_port}")
-        poller.register(receiver, zmq.POLLIN)
-        topics[receiver] = f"kv@{engine.address}@{MODEL}".encode()
-    while process.poll() is None:
-        for receiver, _ in poller.poll(timeout=500):
-            _, *frames = receiver.recv_multipart()
-            sender.send_multipart([topics[receiver], *frames])
-    context.destroy(linger=0)
-
-
-def llm_d(*, sticky=None, request_weight=None, reads_events=False):
+def tuned_llm_d(*, sticky=None, request_weight=None, index=Index.APPROXIMATE):
     """Returns llm-d with a scorer for the prompt tokens that an engine would have to compute.
 
     `sticky` are the parameters of a filter before it, which keeps only the engines with most of the prompt.
@@ -458,7 +516,7 @@ def llm_d(*, sticky=None, request_weight=None, reads_events=False):
     scale = 262_144
     stages = []
     if sticky:
-        source = {"prefixMatchInfoProducerName": EVENT_INDEX} if reads_events else {}
+        source = {"prefixMatchInfoProducerName": index.producer}
         stages.append(
             (plugin("prefix-cache-affinity-filter", **sticky, **source), None)
         )
@@ -466,7 +524,7 @@ def llm_d(*, sticky=None, request_weight=None, reads_events=False):
     if request_weight:
         stages.append((plugin("active-request-scorer"), request_weight))
     # These plugins use no metrics of the engines, which need over a core to answer a scrape every 50 ms.
-    return LlmD(tuple(stages), reads_events, scrape_interval="1s")
+    return LlmD(tuple(stages), index, scrape_interval="3s")
 
 
 STICKY = {"affinityThreshold": 0.8, "maxTTFTPenaltyMs": 500}
@@ -480,11 +538,11 @@ LLM_D = {
         )
     ),
     # The best of five on seed 1 of `agents` and `documents`.
-    "llm-d, sticky": llm_d(sticky=STICKY),
+    "llm-d, sticky": tuned_llm_d(sticky=STICKY),
     # The best of the same five on seed 1 of `long answers`.
-    "llm-d, by load": llm_d(request_weight=6000),
-    "llm-d, sticky with events": llm_d(
-        sticky=STICKY, request_weight=500, reads_events=True
+    "llm-d, by load": tuned_llm_d(request_weight=6000),
+    "llm-d, sticky with events": tuned_llm_d(
+        sticky=STICKY, request_weight=500, index=Index.PRECISE
     ),
 }
 

@@ -243,7 +243,7 @@ def parse_arguments():
     routers.add_argument(
         "--pickers",
         action="store_true",
-        help="compare kvindex's endpoint picker with llm-d's, whose path is in the variable EPP",
+        help="compare kvindex's endpoint picker with llm-d's",
     )
     routers.add_argument(
         "--routers",

@@ -38,13 +38,21 @@ class Engine:
     template_flags = ("--chat-template", HERE / "chat_template.jinja")
 
     def __init__(
-        self, *flags, host="127.0.0.1", ranks=1, has_events=True, events=None, env=None
+        self,
+        *flags,
+        host="127.0.0.1",
+        port=None,
+        ranks=1,
+        has_events=True,
+        events=None,
+        env=None,
     ):
         self.host = host
-        self.port = next(ports)
+        number = next(ports)
+        self.port = port or number
         self.address = f"{self.host}:{self.port}"
         self.ranks = ranks
-        self.worker_id = f"{self.kind}-{self.port}"
+        self.worker_id = f"{self.kind}-{number}"
         # Rank n adds n to both ports.
         self.event_port, self.replay_port = (
             [next(ports) for _ in range(MAX_RANKS)][0] for _ in range(2)

@@ -112,6 +112,11 @@ def kill(process):
         process.is_killed = True
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
+        # vLLM's supervisor of ranks puts its children into other groups of the session.
+        for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+            with contextlib.suppress(ProcessLookupError):
+                if os.getsid(pid) == process.pid:
+                    os.kill(pid, signal.SIGKILL)
         process.wait()
 
 
@@ -170,3 +175,9 @@ def cpu_seconds(process):
     if error := ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(clock)):
         raise OSError(error, os.strerror(error))
     return time.clock_gettime(clock.value)
+
+
+def listens(port):
+    """Returns True if a port of loopback accepts connections. Raises `OSError` otherwise, as `until` expects."""
+    socket.create_connection(("127.0.0.1", port)).close()
+    return True

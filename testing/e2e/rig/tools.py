@@ -226,6 +226,20 @@ class Tool:
             ) from None
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class GoProgram(Tool):
+    """A program that `go install` builds from the Go module proxy."""
+
+    # An import path with a version.
+    package: str
+
+    def _fill_folder(self):
+        GO.install()
+        super()._fill_folder()
+        env = os.environ | {"CGO_ENABLED": "0", "GOBIN": str(self.folder)}
+        self._run(GO / "bin/go", "install", self.package, env=env)
+
+
 @dataclasses.dataclass(frozen=True)
 class Provided:
     """A program or files that no package registry has. An environment variable gives the path."""
@@ -263,11 +277,6 @@ CRDS = Provided(
     "CRDS",
     "the CRD files or folders of the Gateway API, its Inference Extension and Istio",
 )
-LLM_D_CRDS = Provided("LLM_D_CRDS", "the folder with the CRDs of llm-d-router")
-LLM_D_CHART = Provided(
-    "LLM_D_CHART", "the path of the chart llm-d-router-gateway, with its dependencies"
-)
-LLM_D_PICKER = Provided("EPP", "the path of llm-d-router's endpoint picker")
 LLM_D_SIMULATOR = Provided("SIM", "the path of llm-d-inference-sim")
 
 BUF = Tool("buf", conda=("buf=1.66",))
@@ -359,6 +368,7 @@ NIXL = Tool(
     without=("nixl-cu13", "numpy", "torch"),
 )
 PROMETHEUS = Tool("prometheus", debian=("prometheus",))
+REDIS = Tool("redis", conda=("redis-server=8.8",))
 NAME_SOURCES = Tool("name-sources", debian=("libnss-myhostname", "libnss-mdns"))
 PUBLISHING = Tool("publishing", conda=("actionlint", "crane", "twine"))
 SCHEMATHESIS = Tool(
@@ -379,6 +389,9 @@ MYPY = Tool(
 )
 # The output of this old generator works with every protobuf from 4.25 on. A newer one requires its own major version.
 PROTOC = Tool("protoc", wheels=("grpcio-tools==1.62.3", "setuptools==80.9.0"))
+PROTOC_GEN_GO = GoProgram(
+    "protoc-gen-go", package="google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12"
+)
 # What pip needs to build and install the Python client without a network.
 WHEELHOUSE = Tool(
     "wheelhouse", download=("-m", "pip", "download", "grpcio", "protobuf", "setuptools")
