@@ -2,7 +2,8 @@
 """Lists the third-party code in the `kvindex` binary, and prints its licence notices.
 
 As a command, it describes a dynamically linked build for this machine. `release` also
-uses it for static builds, which need Debian or Ubuntu for the system libraries' notices.
+uses it for static builds, which need Debian or Ubuntu for the system libraries' notices,
+and for llm-d's picker.
 """
 
 import html
@@ -31,14 +32,20 @@ You may modify the libraries under the LGPL, and relink kvindex with them. To do
 this version of kvindex from its source with your library: `deploy/release` links the
 system's glibc, and Cargo's [patch] section replaces zeromq-src, which contains libzmq.
 """
+LLM_D_INTRODUCTION = """\
+Third-party notices for llm-d's endpoint picker with kvindex's plugin
+
+The plugin is licensed under Apache-2.0. The program is built from the components below,
+each under its own licence. Identical texts are printed once, after all their components.
+"""
 
 
 @dataclass
 class Component:
     name: str
     version: str
-    #: An SPDX expression.
-    licence: str
+    #: An SPDX expression. Go modules declare none.
+    licence: str | None
     purl: str
     #: Where to get the source code.
     source: str
@@ -158,13 +165,40 @@ def components(machine, static_compiler=None):
     return native + found
 
 
-def render(parts):
+def go_modules(folder, package, env):
+    """Returns the components of a Go program: the standard library, and the modules of its packages."""
+
+    def go(*arguments):
+        command = "go", *arguments
+        return subprocess.check_output(command, text=True, cwd=folder, env=env).strip()
+
+    fields = (
+        "{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}} {{.Dir}}{{end}}{{end}}"
+    )
+    lines = set(go("list", "-deps", "-f", fields, package).splitlines())
+    modules = [line.split(maxsplit=2) for line in sorted(lines)]
+    modules.append(["std", go("env", "GOVERSION"), go("env", "GOROOT")])
+    return [go_module(name, version, Path(path)) for name, version, path in modules]
+
+
+def go_module(name, version, folder):
+    files = sorted(path for path in folder.iterdir() if NOTICE_FILE.match(path.name))
+    texts = [read(path) for path in files if path.is_file() and path.suffix != ".go"]
+    if not texts:
+        sys.exit(f"the Go module {name} has no licence file")
+    purl = f"pkg:golang/{name}@{quote(version)}"
+    return Component(
+        name, version, None, purl, f"https://pkg.go.dev/{name}@{version}", texts
+    )
+
+
+def render(parts, introduction=INTRODUCTION):
     """Returns the text of THIRD-PARTY-NOTICES."""
-    lines = [INTRODUCTION]
+    lines = [introduction]
     users = {}
     for part in parts:
         title = f"{part.name} {part.version}"
-        lines.append(f"{title}: {part.licence}; source: {part.source}")
+        lines.append(f"{title}: {part.licence or 'see below'}; source: {part.source}")
         for text in dict.fromkeys(part.texts):
             users.setdefault(text, []).append(title)
     for text, titles in users.items():

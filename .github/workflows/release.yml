@@ -29,12 +29,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           environment-name: tools
-          create-args: kubernetes-helm=4.2
+          create-args: go-nocgo=1.26 kubernetes-helm=4.2
           init-shell: none
       - run: echo "$MAMBA_ROOT_PREFIX/envs/tools/bin" >>"$GITHUB_PATH"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target aarch64-unknown-linux-gnu
       - run: apt-get update && apt-get install --yes g++-aarch64-linux-gnu python3-pip
-      - run: deploy/release --repository "$GITHUB_REPOSITORY"
+      - run: deploy/release --llm-d --repository "$GITHUB_REPOSITORY"
       - name: Test the files, and push image and chart to a registry on loopback
         run: |
           cargo build --locked -p kvindex-client --example quick_start

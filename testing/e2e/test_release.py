@@ -16,7 +16,6 @@ from rig.processes import ports, until
 
 pytestmark = pytest.mark.needs(*release.TOOLS)
 
-CRANE = tools.PUBLISHING / "bin/crane"
 SOURCE = f"https://github.com/{release.REPOSITORY}"
 # The exit code of a command that reaches no node.
 NO_NODE = 3
@@ -240,23 +239,7 @@ def test_wheels_and_notes_can_be_read_outside_the_repository(release_files):
 @pytest.fixture(scope="module")
 def published(release_files):
     """The image's name in a registry on loopback, to which image and chart were published twice."""
-    address = f"127.0.0.1:{next(ports)}"
-    process = processes.start(
-        "registry", CRANE, "registry", "serve", "--address", address
-    )
-    until(
-        "the registry is ready",
-        lambda: web.call(address, "/v2/_catalog"),
-        process=process,
-    )
-    env = {
-        "GITHUB_REPOSITORY": release.REPOSITORY,
-        "REGISTRY": address,
-        "PATH": f"{CRANE.parent}:{chart.HELM.parent}:{os.environ['PATH']}",
-    }
-    for part in ["image", "chart"] * 2:
-        processes.run(ROOT / "deploy/publish", part, release_files, env=env)
-    return f"{address}/{release.REPOSITORY.lower()}"
+    return release.publish(release_files, *["image", "chart"] * 2)
 
 
 @pytest.mark.needs(tools.PUBLISHING)
@@ -268,7 +251,7 @@ def test_the_published_image_has_the_binary_of_each_architecture(
         version, arch = name.removeprefix("kvindex-").split("-linux-")
         pulled = folder / f"{arch}.tar"
         processes.run(
-            CRANE,
+            release.CRANE,
             "export",
             f"--platform=linux/{arch}",
             f"{published}:{version}",
