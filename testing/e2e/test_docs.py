@@ -187,6 +187,12 @@ def test_pages_name_only_existing_settings_and_metrics():
     known = "".join(
         (DOCS / f"reference/{name}.md").read_text() for name in ("settings", "metrics")
     )
+    # The plugin for llm-d has parameters and a metric of its own.
+    plugin = "".join(
+        path.read_text() for path in (ROOT / "integrations/llm-d").rglob("*.go")
+    )
+    known += "".join(f"{it}`" for it in re.findall(r'Name: +"(\w+)"', plugin))
+    known += "".join(f"`tls.{it}`" for it in re.findall(r'json:"(\w+)"', plugin))
     name = r"`(?:(?:server|limits|cluster|ingest|discovery|compat|access|tls)\.|kvindex_)\w*[a-z0-9](?=[` {])"
     for page in [*PAGES, "../README.md", "../SECURITY.md", "../deploy/README.md"]:
         assert [

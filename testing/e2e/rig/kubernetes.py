@@ -72,9 +72,9 @@ class Kubernetes:
         with self._https.open(request, timeout=PATIENCE) as response:
             return json.load(response)
 
-    def ready_addresses(self, service):
+    def ready_addresses(self, service, namespace="default"):
         """Returns the addresses of the ready endpoints of a Service."""
-        slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+        slices = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         items = self.get(
             f"{slices}?labelSelector=kubernetes.io/service-name={service}"
         )["items"]

@@ -11,16 +11,17 @@ PICKER_PORT = 9002
 class ServiceEnvoy(Envoy):
     """Learns of changed endpoints only through `update`."""
 
-    def __init__(self, kubernetes, service):
+    def __init__(self, kubernetes, service, namespace="default"):
         self._kubernetes = kubernetes
         self._service = service
+        self._namespace = namespace
         self._file = processes.folder() / f"{service}-endpoints.json"
         self._addresses = None
         self.update()
         super().__init__(self._addresses)
 
     def update(self):
-        addresses = self._kubernetes.ready_addresses(self._service)
+        addresses = self._kubernetes.ready_addresses(self._service, self._namespace)
         if addresses == self._addresses:
             return
         self._addresses = addresses

@@ -70,6 +70,12 @@ class Sandbox:
         self.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
         ip_outside(f"route replace {network} via {self.address}")
 
+    def add_outside_address(self):
+        """Returns a new address of the tests' network namespace that the sandbox can reach."""
+        address = next(self._free_addresses)
+        ip_outside(f"address add {address}/24 dev {self._link}")
+        return address
+
     def _expect(self, word):
         line = self._process.stdout.readline().decode()
         assert line.strip() == word, (
@@ -99,7 +105,8 @@ class Sandbox:
         return ["nsenter", "--target", self._process.pid, *namespaces, *environment]
 
     def _connect(self, number):
-        link = f"sandbox{number}"
+        self._link = link = f"sandbox{number}"
+        self._free_addresses = (f"198.18.{number}.{host}" for host in count(3))
         self.outside_address = f"198.18.{number}.1"
         self.address = f"198.18.{number}.2"
         ip_outside(
