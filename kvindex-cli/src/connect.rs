@@ -173,14 +173,23 @@ pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
     let mut config = nodes(server.address())
         .with_routing_timeout(timeout)
         .with_admin_timeout(timeout);
+    // The client reads a file again for each connection. A pipe can be read only once.
     if let Some(ca) = &server.ca {
-        config = config.with_ca(read("--ca", ca)?);
+        let pem = read("--ca", ca)?;
+        config = if ca.is_file() {
+            config.with_ca_file(ca)
+        } else {
+            config.with_ca(pem)
+        };
     }
     if let (Some(certificate), Some(key)) = (&server.client_cert, &server.client_key) {
-        config = config.with_client_certificate(
-            read("--client-cert", certificate)?,
-            read("--client-key", key)?,
-        );
+        let certificate_pem = read("--client-cert", certificate)?;
+        let key_pem = read("--client-key", key)?;
+        config = if certificate.is_file() && key.is_file() {
+            config.with_client_certificate_files(certificate, key)
+        } else {
+            config.with_client_certificate(certificate_pem, key_pem)
+        };
     }
     if let Some(name) = &server.server_name {
         config = config.with_server_name(name);

@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hyper_util::client::legacy::connect::HttpConnector;
 use tonic::transport::Endpoint;
 
 use crate::address::{Scheme, server_url};
 use crate::channel::NodeChannel;
 use crate::error::{self, ConnectError};
-use crate::tls::Tls;
+use crate::tls::{Certificates, Pem, Tls};
 use crate::token::{Bearer, Token, TokenFileError};
 
 /// Default timeout of a routing call with a short prompt, for which a later answer costs more
@@ -227,6 +228,12 @@ impl ClientConfig {
             .ok_or(ConnectError::Token)
     }
 
+    pub(crate) fn certificates(&self) -> Result<Option<Certificates>, ConnectError> {
+        self.tls
+            .certificates()
+            .map_err(|reason| ConnectError::Certificates { reason })
+    }
+
     pub(crate) fn token_path(&self) -> Option<&Path> {
         self.token_file.as_deref()
     }
@@ -240,7 +247,16 @@ impl ClientConfig {
     /// Sets the CA that signed the nodes' certificates, as PEM. Required for `https`.
     #[must_use]
     pub fn with_ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.tls.ca = Some(pem.into());
+        self.tls.ca = Some(Pem::Bytes(pem.into()));
+        self
+    }
+
+    /// Like [`with_ca`](Self::with_ca), but reads a file for each new connection, so that the CA
+    /// can be replaced while the client runs. While the file is unusable, its last content stays in
+    /// use, and the client logs a warning.
+    #[must_use]
+    pub fn with_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.tls.ca = Some(Pem::File(path.into()));
         self
     }
 
@@ -251,7 +267,28 @@ impl ClientConfig {
         pem: impl Into<Vec<u8>>,
         key: impl Into<Vec<u8>>,
     ) -> Self {
-        self.tls.identity = Some((pem.into(), key.into()));
+        self.tls.identity = Some((Pem::Bytes(pem.into()), Pem::Bytes(key.into())));
+        self
+    }
+
+    /// Like [`with_client_certificate`](Self::with_client_certificate), but reads files for each
+    /// new connection. Use it in a program that may outlive its certificate.
+    ///
+    /// ```
+    /// use kvindex_client::ClientConfig;
+    ///
+    /// let config = ClientConfig::new("https://kvindex:9590")
+    ///     .with_ca_file("/etc/tls/ca.crt")
+    ///     .with_client_certificate_files("/etc/tls/tls.crt", "/etc/tls/tls.key")
+    ///     .with_token_file("/etc/kvindex/token");
+    /// ```
+    #[must_use]
+    pub fn with_client_certificate_files(
+        mut self,
+        certificate: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Self {
+        self.tls.identity = Some((Pem::File(certificate.into()), Pem::File(key.into())));
         self
     }
 
@@ -309,6 +346,7 @@ impl ClientConfig {
         &self,
         server: &str,
         at: Option<SocketAddr>,
+        certificates: Option<&Certificates>,
     ) -> Result<NodeChannel, ConnectError> {
         let refuse = |reason: &str| ConnectError::Address {
             server: server.to_owned(),
@@ -325,27 +363,30 @@ impl ClientConfig {
         if tokio::runtime::Handle::try_current().is_err() {
             return Err(ConnectError::NoRuntime);
         }
-        // The certificate check and the `:authority` header still need the host name.
-        let endpoint = match at {
-            Some(address) => read(format!("{scheme}://{address}"))?.origin(named.uri().clone()),
-            None => named.clone(),
-        };
-        let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
+        let is_https = scheme == "https";
+        let host = named.uri().host().unwrap_or_default();
+        let default_port = if is_https { 443 } else { 80 };
+        let port = named.uri().port_u16().unwrap_or(default_port);
+        let address = at.map_or_else(|| format!("{host}:{port}"), |at| at.to_string());
+        // tonic would add its own TLS to an https address. The requests still name the node's URL.
+        let endpoint = read(format!("http://{address}"))?
+            .origin(named.uri().clone())
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-        if scheme != "https" {
-            return Ok(NodeChannel::Connection(endpoint.connect_lazy()));
+        let mut tcp = HttpConnector::new();
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        tcp.set_nodelay(true);
+        if !is_https {
+            let channel = endpoint.connect_with_connector_lazy(tcp);
+            return Ok(NodeChannel::Connection(channel));
         }
+        let certificates = certificates
+            .ok_or_else(|| refuse("https needs the CA that signed the node's certificate"))?;
         let tls = self
             .tls
-            .config(named.uri())
-            .ok_or_else(|| refuse("https needs the CA that signed the node's certificate"))?;
-        let unusable = |error| ConnectError::Certificates {
-            reason: error::root_cause(&error),
-        };
-        let endpoint = endpoint.tls_config(tls).map_err(unusable)?;
-        Ok(NodeChannel::Connection(endpoint.connect_lazy()))
+            .connector(host, tcp, certificates.clone())
+            .map_err(|reason| ConnectError::Certificates { reason })?;
+        let channel = endpoint.connect_with_connector_lazy(tls);
+        Ok(NodeChannel::Connection(channel))
     }
 }

@@ -3,16 +3,62 @@
 use std::error::Error;
 use std::fmt;
 use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
-use tonic::transport::{Certificate, ClientTlsConfig, Identity, Uri};
+use futures_util::future::BoxFuture;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use kvindex_net::Renewable;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{
+    self, AlertDescription, CertificateError, InvalidMessage, RootCertStore,
+};
+use tonic::codegen::{Service, StdError};
+use tonic::transport::Uri;
 
 /// The CA, client certificate and server name of a TLS connection.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tls {
-    pub(crate) ca: Option<Vec<u8>>,
-    pub(crate) identity: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) ca: Option<Pem>,
+    /// The client certificate and its key.
+    pub(crate) identity: Option<(Pem, Pem)>,
     pub(crate) server_name: Option<String>,
+}
+
+/// The loaded CA and client certificate. All connections of a client share them.
+pub(crate) type Certificates = Renewable<Arc<rustls::ClientConfig>>;
+
+/// Certificates or a key in PEM format.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Pem {
+    Bytes(Vec<u8>),
+    File(PathBuf),
+}
+
+impl Pem {
+    fn read(&self) -> Result<Vec<u8>, String> {
+        match self {
+            Self::Bytes(bytes) => Ok(bytes.clone()),
+            Self::File(path) => std::fs::read(path)
+                .map_err(|error| format!("cannot read {}: {error}", path.display())),
+        }
+    }
+
+    /// Returns at least one certificate. `role` names them in errors.
+    fn certificates(&self, role: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.read()?).collect();
+        match found {
+            Ok(found) if !found.is_empty() => Ok(found),
+            Ok(_) => Err(format!("{role} contains no certificate in PEM")),
+            Err(error) => Err(format!("{role} is not valid PEM: {error}")),
+        }
+    }
 }
 
 impl fmt::Debug for Tls {
@@ -31,23 +77,92 @@ impl Tls {
         *self == Self::default()
     }
 
-    /// Returns the TLS configuration for an `https` address; `None` without a CA.
-    pub(crate) fn config(&self, uri: &Uri) -> Option<ClientTlsConfig> {
-        let ca = self.ca.as_ref()?;
+    /// Returns a connector that starts TLS on the connections of `tcp`. `host` is that of the
+    /// node's URL.
+    pub(crate) fn connector(
+        &self,
+        host: &str,
+        tcp: HttpConnector,
+        config: Certificates,
+    ) -> Result<TlsConnector, String> {
         // IPv6 addresses have brackets in a URI but not in a certificate.
-        let host = uri
-            .host()
-            .unwrap_or_default()
-            .trim_start_matches('[')
-            .trim_end_matches(']');
+        let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = self.server_name.as_deref().unwrap_or(host);
-        let mut config = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(ca))
-            .domain_name(name);
-        if let Some((certificate, key)) = &self.identity {
-            config = config.identity(Identity::from_pem(certificate, key));
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|_| format!("the server name {name:?} is no DNS name or IP address"))?;
+        Ok(TlsConnector { tcp, config, name })
+    }
+
+    /// Loads the certificates. Returns `None` without a CA.
+    pub(crate) fn certificates(&self) -> Result<Option<Certificates>, String> {
+        if self.ca.is_none() {
+            return Ok(None);
         }
-        Some(config)
+        let tls = self.clone();
+        Renewable::load(move || tls.load()).map(Some)
+    }
+
+    fn load(&self) -> Result<Arc<rustls::ClientConfig>, String> {
+        let mut roots = RootCertStore::empty();
+        if let Some(ca) = &self.ca {
+            roots.add_parsable_certificates(ca.certificates("the CA")?);
+        }
+        #[allow(
+            deprecated,
+            reason = "ring has no post-quantum key exchange; see decision 0015"
+        )]
+        let provider = Arc::new(ring::default_provider());
+        let builder = rustls::ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots);
+        let mut config = match &self.identity {
+            None => builder.with_no_client_auth(),
+            Some((certificate, key)) => {
+                let chain = certificate.certificates("the client certificate")?;
+                let key = PrivateKeyDer::from_pem_slice(&key.read()?)
+                    .map_err(|_| "the client's key contains no private key in PEM")?;
+                builder.with_client_auth_cert(chain, key).map_err(|error| {
+                    format!("the client certificate and its key cannot be used: {error}")
+                })?
+            }
+        };
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(Arc::new(config))
+    }
+}
+
+/// Opens each connection with the certificates that are current then. tonic's own connector keeps
+/// its first ones.
+#[derive(Clone)]
+pub(crate) struct TlsConnector {
+    tcp: HttpConnector,
+    config: Certificates,
+    name: ServerName<'static>,
+}
+
+impl Service<Uri> for TlsConnector {
+    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Error = StdError;
+    type Future = BoxFuture<'static, Result<Self::Response, StdError>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        self.tcp.poll_ready(context).map_err(Into::into)
+    }
+
+    fn call(&mut self, address: Uri) -> Self::Future {
+        let connecting = self.tcp.call(address);
+        let config = self.config.clone();
+        let name = self.name.clone();
+        Box::pin(async move {
+            let socket = connecting.await?.into_inner();
+            let connector = tokio_rustls::TlsConnector::from(config.current().await);
+            let stream = connector.connect(name, socket).await?;
+            if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+                return Err("the server does not offer HTTP/2, which gRPC needs".into());
+            }
+            Ok(TokioIo::new(stream))
+        })
     }
 }
 

@@ -28,6 +28,7 @@ mod prometheus;
 #[cfg(feature = "http")]
 mod refused_files;
 mod remote;
+mod renewable;
 mod tasks;
 #[cfg(feature = "trace")]
 pub mod trace;
@@ -48,4 +49,5 @@ pub use prometheus::{MetricSample, metric_samples, metric_value};
 #[cfg(feature = "http")]
 pub use refused_files::RefusedFiles;
 pub use remote::{Http2Settings, Remote, enable_keepalive};
+pub use renewable::Renewable;
 pub use tasks::{CaughtPanic, TaskFailure, Tasks, catch_panic, panic_message};

@@ -66,7 +66,7 @@ config:
 staticWorkers: []
 
 engines:
-  # For engines with --api-key: a Secret whose key `key` has it. Nodes reload it; routers and pickers read it at their start.
+  # For engines with --api-key: a Secret whose key `key` has it. A changed Secret needs no restart.
   keySecretName: ""
 
 # Mooncake stores that engines share, written as [[pools]]: see docs/engines/mooncake-pools.md and examples/infernex.yaml.

@@ -154,7 +154,7 @@ impl BenchArgs {
         let engines = BenchedEngines::from_workers(&router.described_workers().await?)?;
         let model = self.model.as_ref().unwrap_or(&engines.model);
         say(format, &engines.description())?;
-        let client = ChatClient::new(model.clone(), router.key.headers().clone());
+        let client = ChatClient::new(model.clone(), router.key.headers());
         let engine_client = client.with_trust(&router.engine_trust);
         let has_key = !router.key.headers().is_empty();
         let mut contestants = vec![Contestant::round_robin(

@@ -11,7 +11,7 @@ use anyhow::Context;
 use clap::Args;
 use kvindex_client::{Client, ClientConfig};
 use kvindex_engines::{EngineAddress, TransferOptions};
-use kvindex_gateway::{GatewayOptions, Policy, ProbeKey, QueueOptions, Rules, read_authorities};
+use kvindex_gateway::{GatewayOptions, Policy, ProbeKey, QueueOptions, Rules};
 use kvindex_net::{
     ClientAuth, ServerName, ServerTrust, TlsError, TlsFile, TlsFiles, examine_public_certificate,
 };
@@ -192,22 +192,16 @@ impl GatewayArgs {
             return Ok(ServerTrust::AnyCertificate);
         };
         let file = TlsFile::new("--engine-ca", path);
-        let authorities = read_authorities(&file).map_err(|error| unusable_file(&error))?;
-        Ok(match self.engine_server_name.clone() {
-            Some(name) => ServerTrust::SharedName { authorities, name },
-            None => ServerTrust::Authorities(authorities),
-        })
+        ServerTrust::from_file(file, self.engine_server_name.clone())
+            .map_err(|error| unusable_file(&error))
     }
 
     fn probe_key(&self) -> anyhow::Result<ProbeKey> {
         let Some(path) = &self.engine_key_file else {
             return Ok(ProbeKey::default());
         };
-        let unusable = |reason: &str| {
-            failure::usage(format!("--engine-key-file {}: {reason}", path.display()))
-        };
-        let text = std::fs::read_to_string(path).map_err(|error| unusable(&error.to_string()))?;
-        ProbeKey::parse(&text).ok_or_else(|| unusable("must contain the key as one line of text"))
+        ProbeKey::from_file(path.clone())
+            .map_err(|error| failure::usage(format!("--engine-key-file {error}")))
     }
 
     pub(crate) fn options(&self) -> anyhow::Result<GatewayOptions> {

@@ -2,7 +2,6 @@
 
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{EngineSpec, Testbed};
-use kvindex_gateway::read_authorities;
 use kvindex_net::{HttpClient, HttpClientOptions, ServerTrust, TlsFile, read_body};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -86,9 +85,9 @@ async fn router_serves_tls_and_reloads_its_certificate() {
     let url = format!("{}/healthz", router.url);
     let wait_for_certificate_of = async |ca: &Authority| {
         files.write("ca.pem", &ca.pem);
-        let authorities = read_authorities(&TlsFile::new("ca", files.path("ca.pem"))).unwrap();
+        let file = TlsFile::new("ca", files.path("ca.pem"));
         let client = HttpClient::new(HttpClientOptions {
-            trust: ServerTrust::Authorities(authorities),
+            trust: ServerTrust::from_file(file, None).unwrap(),
             ..HttpClientOptions::default()
         });
         wait::until("the router has the certificate", async || {

@@ -66,13 +66,14 @@ impl Balancer {
             return Err(ConnectError::NoServer);
         }
         let bearer = config.bearer()?;
+        let certificates = config.certificates()?;
         let endpoint = |server: &String| {
             let channel = match transport {
                 Some(transport) => NodeChannel::Supplied {
                     transport: Arc::clone(transport),
                     server: server.as_str().into(),
                 },
-                None => config.channel(server, None)?,
+                None => config.channel(server, None, certificates.as_ref())?,
             };
             Ok(Arc::new(Endpoint::new(
                 server,
@@ -100,7 +101,12 @@ impl Balancer {
         if config.every_address {
             tasks.spawn(
                 "name resolution",
-                resolve::run(Arc::clone(&balancer), config.clone(), bearer.clone()),
+                resolve::run(
+                    Arc::clone(&balancer),
+                    config.clone(),
+                    bearer.clone(),
+                    certificates,
+                ),
             );
         }
         if let Some(path) = config.token_path() {

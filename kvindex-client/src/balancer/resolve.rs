@@ -9,6 +9,7 @@ use tonic::transport::Uri;
 
 use super::{Balancer, Endpoint, is_same_endpoint};
 use crate::config::ClientConfig;
+use crate::tls::Certificates;
 use crate::token::Bearer;
 
 /// DNS refresh interval while all endpoints are healthy. Kubernetes DNS answers are valid for 5 to
@@ -20,14 +21,26 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resolves the configured host names periodically, until aborted.
-pub(super) async fn run(balancer: Arc<Balancer>, config: ClientConfig, bearer: Bearer) {
+pub(super) async fn run(
+    balancer: Arc<Balancer>,
+    config: ClientConfig,
+    bearer: Bearer,
+    certificates: Option<Certificates>,
+) {
     loop {
         let mut all = Vec::new();
         let mut all_resolved = true;
         for server in config.servers() {
             let found = lookup(server).await;
             all_resolved &= !found.is_empty();
-            all.extend(endpoints(&balancer, &config, &bearer, server, &found));
+            all.extend(endpoints(
+                &balancer,
+                &config,
+                &bearer,
+                certificates.as_ref(),
+                server,
+                &found,
+            ));
         }
         let is_healthy = all_resolved
             && !all
@@ -44,6 +57,7 @@ fn endpoints(
     balancer: &Balancer,
     config: &ClientConfig,
     bearer: &Bearer,
+    certificates: Option<&Certificates>,
     server: &str,
     found: &[SocketAddr],
 ) -> Vec<Arc<Endpoint>> {
@@ -63,7 +77,7 @@ fn endpoints(
             return Some(Arc::clone(one));
         }
         // Cannot fail: the configuration was already validated when the client was created.
-        let channel = config.channel(server, Some(*address)).ok()?;
+        let channel = config.channel(server, Some(*address), certificates).ok()?;
         tracing::info!(server, %address, "found a new node address");
         Some(Arc::new(Endpoint::new(
             server,

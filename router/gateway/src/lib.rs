@@ -50,4 +50,4 @@ pub use kvindex_scheduler::Policy;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
 pub use router::{AllowedOrigins, InvalidOrigins, Router, RouterOptions};
 pub use serving::ServeError;
-pub use tls::{ServingTls, read_authorities};
+pub use tls::ServingTls;

@@ -204,7 +204,7 @@ impl EngineClient {
     pub fn with_budget_and_trust(budget: ConnectionBudget, trust: ServerTrust) -> Self {
         let verification = match trust {
             ServerTrust::AnyCertificate => Verification::Off,
-            ServerTrust::Authorities(_) | ServerTrust::SharedName { .. } => {
+            ServerTrust::Authorities(_) | ServerTrust::File { .. } => {
                 Verification::Required(Arc::default())
             }
         };

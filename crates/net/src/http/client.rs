@@ -21,8 +21,9 @@ use tokio_rustls::rustls::{
 
 use super::allowance::ReceivedBody;
 use super::connector::{BudgetedConnector, ConnectionBudget, run_call};
-use super::tls::tls_provider;
+use super::tls::{TlsError, TlsFile, tls_provider};
 use crate::lookup::NameOwner;
+use crate::renewable::Renewable;
 
 /// The default idle timeout of hyper's connection pool.
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -32,16 +33,33 @@ const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 pub enum ServerTrust {
     /// Servers with a certificate for their name from one of these authorities.
     Authorities(RootCertStore),
-    /// Servers whose certificate contains one fixed name, regardless of the address that the client
-    /// connects to.
-    SharedName {
-        /// The authorities that may sign the certificate.
-        authorities: RootCertStore,
-        /// The name that the certificate must contain. The handshake announces it (SNI).
-        name: ServerName<'static>,
+    /// Servers with a certificate from one of the authorities in a file. See [`Self::from_file`].
+    File {
+        /// The settings for a new connection.
+        tls: Renewable<Arc<ClientConfig>>,
+        /// The name that every certificate must contain, regardless of the address that the client
+        /// connects to. The handshake announces it (SNI). `None` stands for the called host.
+        shared_name: Option<ServerName<'static>>,
     },
     /// All servers. This protects against eavesdropping, but not against impersonation.
     AnyCertificate,
+}
+
+impl ServerTrust {
+    /// Trusts the authorities in a PEM file, which is read again for each new connection.
+    ///
+    /// # Errors
+    /// If the file cannot be read, has no certificate, or has an invalid one.
+    pub fn from_file(
+        file: TlsFile,
+        shared_name: Option<ServerName<'static>>,
+    ) -> Result<Self, TlsError> {
+        let load = move || file.read_authorities().map(Some).map(tls_config);
+        Ok(Self::File {
+            tls: Renewable::load(load)?,
+            shared_name,
+        })
+    }
 }
 
 /// The settings of an [`HttpClient`].
@@ -124,13 +142,14 @@ impl HttpClient {
         if let Some(bytes) = options.max_buffer_bytes {
             builder.http1_max_buf_size(bytes);
         }
-        let shared_name = match &options.trust {
-            ServerTrust::SharedName { name, .. } => Some(name.clone()),
-            ServerTrust::Authorities(_) | ServerTrust::AnyCertificate => None,
+        let (tls, shared_name) = match options.trust {
+            ServerTrust::File { tls, shared_name } => (tls, shared_name),
+            ServerTrust::Authorities(roots) => (Renewable::fixed(tls_config(Some(roots))), None),
+            ServerTrust::AnyCertificate => (Renewable::fixed(tls_config(None)), None),
         };
         Self(builder.build(BudgetedConnector {
             shared_name,
-            tls: Arc::new(tls_config(options.trust)),
+            tls,
             connect_timeout: options.connect_timeout,
             budget: options.budget,
         }))
@@ -240,19 +259,18 @@ fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
-fn tls_config(trust: ServerTrust) -> ClientConfig {
+/// Returns settings that verify servers with `authorities`, or that accept any certificate.
+fn tls_config(authorities: Option<RootCertStore>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(tls_provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions of TLS");
-    let builder = match trust {
-        ServerTrust::Authorities(authorities) | ServerTrust::SharedName { authorities, .. } => {
-            builder.with_root_certificates(authorities)
-        }
-        ServerTrust::AnyCertificate => builder
+    let builder = match authorities {
+        Some(authorities) => builder.with_root_certificates(authorities),
+        None => builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AnyCertificate)),
     };
-    builder.with_no_client_auth()
+    Arc::new(builder.with_no_client_auth())
 }
 
 #[derive(Debug)]
@@ -378,7 +396,7 @@ mod tests {
             ..HttpClientOptions::default()
         });
         let mut connector = BudgetedConnector {
-            tls: Arc::new(tls_config(ServerTrust::AnyCertificate)),
+            tls: Renewable::fixed(tls_config(None)),
             shared_name: None,
             connect_timeout: None,
             budget: budget.clone(),

@@ -33,6 +33,7 @@ use tower::Service;
 
 use super::allowance::{Allowance, CountedSocket};
 use crate::lookup::{NameOwner, look_up};
+use crate::renewable::Renewable;
 
 /// Time limit for opening a connection, including the wait for the budget and the TLS handshake.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -98,7 +99,7 @@ enum Reuse {
 /// Opens connections within a budget.
 #[derive(Debug, Clone)]
 pub(super) struct BudgetedConnector {
-    pub(super) tls: Arc<ClientConfig>,
+    pub(super) tls: Renewable<Arc<ClientConfig>>,
     /// The name that every certificate must contain; `None` for the called host.
     pub(super) shared_name: Option<ServerName<'static>>,
     pub(super) connect_timeout: Option<Duration>,
@@ -122,9 +123,13 @@ impl BudgetedConnector {
             Some(name) => Arc::new(FixedServerNameResolver::new(name)),
             None => Arc::new(DefaultServerNameResolver::default()),
         };
+        let tls = if server.scheme_str() == Some("https") {
+            self.tls.current().await
+        } else {
+            self.tls.last()
+        };
         let force_https = false;
-        let mut connector =
-            HttpsConnector::new(CountingConnector(tcp), self.tls, force_https, names);
+        let mut connector = HttpsConnector::new(CountingConnector(tcp), tls, force_https, names);
         std::future::poll_fn(|cx| connector.poll_ready(cx)).await?;
         Ok(BudgetedStream {
             stream: connector.call(server).await?,

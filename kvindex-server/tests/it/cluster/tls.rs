@@ -70,6 +70,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
         "{error}"
     );
     let foreign = Folder::with_certificate(&other.sign(&["peers.test"]), &ca);
+    foreign.write("ca.pem", &format!("{}{}", ca.pem, other.pem));
     rig.base.tls = tls(&foreign, Some("peers.test"));
     rig.start(3).await;
     wait_rejected(&rig, 3).await;
@@ -111,6 +112,12 @@ async fn cluster_continues_while_certificates_are_replaced() {
     rig.start_all().await;
     rig.wait_ready().await;
     check_replication(&mut rig, "w-1").await;
+    // Open links would hide a certificate of the wrong CA until the next restart.
+    folder.put(&Authority::new("other").sign(&["127.0.0.1"]));
+    let refused = "kvindex_file_refused{file=\"peer_certificate\"}";
+    for slot in 0..3 {
+        rig.node(slot).wait_for_metric(refused, 1).await;
+    }
     folder.put(&ca.sign(&["127.0.0.1"]));
     let taken = "kvindex_tls_reloads_total{listener=\"peer\",result=\"taken\"}";
     for slot in 0..3 {

@@ -8,9 +8,11 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvindex_engines::EngineCall;
+use kvindex_net::Renewable;
 use kvindex_resilience::Failure;
 use kvindex_resilience::{EngineKey, PROBE_TIMEOUT, Probe};
 use serde_json::json;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::time::timeout;
 
@@ -24,24 +26,39 @@ const MAX_PROBE_BYTES: usize = 1 << 20;
 
 /// The operator's API key for the engines, which the gateway sends only with probes. The default is
 /// no key.
-#[derive(Debug, Clone, Default)]
-pub struct ProbeKey(HeaderMap);
+#[derive(Debug, Clone)]
+pub struct ProbeKey(Renewable<HeaderMap>);
+
+impl Default for ProbeKey {
+    fn default() -> Self {
+        Self(Renewable::fixed(HeaderMap::new()))
+    }
+}
 
 impl ProbeKey {
-    /// Parses a key. Returns `None` unless `text` is a single non-empty line.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
-        let key = Some(text.trim()).filter(|key| !key.is_empty())?;
-        let mut value = HeaderValue::from_str(&format!("Bearer {key}")).ok()?;
-        value.set_sensitive(true);
-        Some(Self(HeaderMap::from_iter([(header::AUTHORIZATION, value)])))
+    /// Reads the key from a file, now and for each probe.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or is not a single line. The error begins with the path.
+    pub fn from_file(path: PathBuf) -> Result<Self, String> {
+        let load = move || read_key(&path).map_err(|error| format!("{}: {error}", path.display()));
+        Renewable::load(load).map(Self)
     }
 
-    /// Returns the headers that carry the key; none without a key.
+    /// Returns the headers that carry the key as it was read last; none without a key.
     #[must_use]
-    pub fn headers(&self) -> &HeaderMap {
-        &self.0
+    pub fn headers(&self) -> HeaderMap {
+        self.0.last()
     }
+}
+
+fn read_key(path: &Path) -> Result<HeaderMap, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let key = Some(text.trim()).filter(|key| !key.is_empty());
+    let value = key.and_then(|key| HeaderValue::from_str(&format!("Bearer {key}")).ok());
+    let mut value = value.ok_or("must contain the key as one line of text")?;
+    value.set_sensitive(true);
+    Ok(HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
 }
 
 /// Sends the probes that the breakers request. Never returns.
@@ -74,7 +91,8 @@ async fn ask_for_tokens(fleet: &Fleet, key: &ProbeKey, engine: &Engine) -> Probe
     if let Some(name) = served.or(engine.model.indexed.as_ref()) {
         body["model"] = name.as_str().into();
     }
-    let call = EngineCall::post("/v1/completions", body.to_string()).with_headers(key.0.clone());
+    let headers = key.0.current().await;
+    let call = EngineCall::post("/v1/completions", body.to_string()).with_headers(headers);
     let answer = fleet.http.fetch(&engine.address, call, MAX_PROBE_BYTES);
     match timeout(PROBE_TIMEOUT, answer).await {
         Ok(Ok((status, body))) => judge(status, &body),

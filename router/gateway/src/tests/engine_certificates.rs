@@ -8,11 +8,10 @@ use kvindex_testkit::certificates::{Authority, Files, Signed};
 use kvindex_testkit::wait;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::rustls::RootCertStore;
 
 use super::rig::{FRONTS, Front, Rig, gateway_options, prompt};
 use super::worker::Worker;
-use crate::{GatewayOptions, ServingTls, read_authorities};
+use crate::{GatewayOptions, ServingTls};
 
 /// An engine behind a port that ends TLS.
 struct TlsEngine {
@@ -69,22 +68,22 @@ impl TlsEngine {
     }
 }
 
-fn trust_in(ca: &Authority) -> ServerTrust {
-    ServerTrust::Authorities(root_store(ca))
-}
-
-fn root_store(ca: &Authority) -> RootCertStore {
+/// Writes the CA into a file, which lasts as long as the returned folder.
+fn trust_in(ca: &Authority, shared_name: Option<&'static str>) -> (ServerTrust, Files) {
     let files = Files::new();
     files.write("ca.pem", &ca.pem);
-    read_authorities(&TlsFile::new("ca", files.path("ca.pem"))).unwrap()
+    let name = shared_name.map(|name| ServerName::try_from(name).unwrap());
+    let trust = ServerTrust::from_file(TlsFile::new("ca", files.path("ca.pem")), name);
+    (trust.unwrap(), files)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_ca_only_verified_engines_get_calls() {
     let run = async |front| {
         let ca = Authority::new("engines");
+        let (engine_trust, _files) = trust_in(&ca, None);
         let options = GatewayOptions {
-            engine_trust: trust_in(&ca),
+            engine_trust,
             ..gateway_options()
         };
         // The rig's own two engines serve plain HTTP.
@@ -130,7 +129,8 @@ async fn with_a_ca_only_verified_engines_get_calls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_is_rejected_only_with_a_ca_and_the_error_names_no_engine() {
     let ca = Authority::new("engines");
-    let verifying = EngineClient::with_trust(trust_in(&ca));
+    let (trust, _files) = trust_in(&ca, None);
+    let verifying = EngineClient::with_trust(trust);
     let by_default = EngineClient::with_trust(GatewayOptions::default().engine_trust);
     let call = EngineCall::get("/metrics");
     for impostor in TlsEngine::impostors(&ca).await {
@@ -146,10 +146,8 @@ async fn certificate_is_rejected_only_with_a_ca_and_the_error_names_no_engine() 
 async fn shared_name_replaces_the_address_and_still_needs_the_ca_and_tls() {
     const NAME: &str = "vllm.models.svc";
     let ca = Authority::new("engines");
-    let client = EngineClient::with_trust(ServerTrust::SharedName {
-        authorities: root_store(&ca),
-        name: ServerName::try_from(NAME).unwrap(),
-    });
+    let (trust, _files) = trust_in(&ca, Some(NAME));
+    let client = EngineClient::with_trust(trust);
     let is_reached = async |address: &EngineAddress| {
         let call = EngineCall::get("/metrics");
         client.send(address, call).await.is_ok()

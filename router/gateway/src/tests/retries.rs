@@ -160,8 +160,11 @@ async fn invalid_request_gets_its_error_whatever_the_other_engine_answers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn probe_has_the_key_of_the_operator_and_never_that_of_a_client() {
     let run = async |(front, (key, expected)): (Front, (&str, &str))| {
+        let folder = kvindex_testkit::temp_dir();
+        let file = folder.path().join("key");
+        std::fs::write(&file, key).unwrap();
         let options = GatewayOptions {
-            probe_key: ProbeKey::parse(key).unwrap_or_default(),
+            probe_key: ProbeKey::from_file(file).unwrap_or_default(),
             ..gateway_options()
         };
         let rig = Rig::start(front, options).await;

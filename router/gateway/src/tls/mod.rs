@@ -1,17 +1,15 @@
-//! TLS for picker and router: the certificate that they serve, and the CAs that verify the engines'
-//! certificates.
+//! The TLS certificate that picker and router serve.
 
 mod handshake_log;
 
-use kvindex_net::{ClientAuth, NetMetrics, PublicTls, Tasks, TlsError, TlsFile, TlsFiles};
+use kvindex_net::{ClientAuth, NetMetrics, PublicTls, Tasks, TlsFiles};
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpStream;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{RootCertStore, ServerConfig};
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::serving::ServeError;
@@ -104,31 +102,4 @@ fn self_signed() -> Result<TlsAcceptor, Box<dyn Error + Send + Sync>> {
         .with_single_cert(vec![certificate.der().clone()], key)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
-}
-
-/// Reads the CA certificates in a PEM file, for
-/// [`GatewayOptions::engine_trust`](crate::GatewayOptions::engine_trust).
-///
-/// # Errors
-/// If the file cannot be read, has no certificate, or has an invalid one.
-pub fn read_authorities(file: &TlsFile) -> Result<RootCertStore, TlsError> {
-    let unusable = |reason: String| TlsError {
-        key: file.key,
-        path: file.path.clone(),
-        reason,
-    };
-    let pem =
-        std::fs::read(&file.path).map_err(|error| unusable(format!("cannot read it: {error}")))?;
-    let mut authorities = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&pem) {
-        let certificate =
-            certificate.map_err(|error| unusable(format!("is not valid PEM: {error}")))?;
-        authorities
-            .add(certificate)
-            .map_err(|error| unusable(format!("is not a valid CA certificate: {error}")))?;
-    }
-    if authorities.is_empty() {
-        return Err(unusable("contains no certificate in PEM".to_owned()));
-    }
-    Ok(authorities)
 }

@@ -77,6 +77,12 @@ impl TlsFile {
         }
     }
 
+    /// Reads the file as a list of CA certificates.
+    pub(crate) fn read_authorities(&self) -> Result<RootCertStore, TlsError> {
+        let (file, bytes) = self.read()?;
+        roots(&file, &bytes)
+    }
+
     fn read(&self) -> Result<(Self, Vec<u8>), TlsError> {
         let bytes = std::fs::read(&self.path)
             .map_err(|error| self.error(format!("cannot read it: {error}")))?;

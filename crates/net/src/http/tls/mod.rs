@@ -11,9 +11,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpStream;
-use tokio_rustls::rustls::client::verify_server_name;
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
+use tokio_rustls::rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName, UnixTime};
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -263,6 +263,12 @@ fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, Range<i64>), Tls
         .roots
         .clone()
         .unwrap_or_else(rustls::RootCertStore::empty);
+    check_accepted_by_peers(&material.chain, &roots).map_err(|error| {
+        let ca = contents.ca_file().key;
+        contents.cert_file().error(format!(
+            "{ca} does not accept this certificate ({error}), so other nodes would not either; it must be signed by that CA, for serverAuth and clientAuth"
+        ))
+    })?;
     let builder =
         ClientConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
@@ -278,6 +284,25 @@ fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, Range<i64>), Tls
         },
         material.validity,
     ))
+}
+
+/// Verifies the issuer and the usages of this node's certificate, for both ends of a link. Otherwise
+/// a wrong one would show only when a link is opened again, perhaps weeks later.
+fn check_accepted_by_peers(
+    chain: &[CertificateDer<'_>],
+    roots: &rustls::RootCertStore,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let (leaf, intermediates) = chain
+        .split_first()
+        .ok_or(rustls::Error::NoCertificatesPresented)?;
+    let now = UnixTime::now();
+    WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), tls_provider())
+        .build()?
+        .verify_client_cert(leaf, intermediates, now)?;
+    let algorithms = tls_provider().signature_verification_algorithms.all;
+    let leaf = ParsedCertificate::try_from(leaf)?;
+    verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, algorithms)?;
+    Ok(())
 }
 
 /// Parses `tls.peer_name` as a name that a certificate can contain.

@@ -299,6 +299,9 @@ async fn nodes_verify_each_others_certificates() {
     assert!(asked.unwrap_err().contains("another name"));
     // A certificate of another CA, on either end.
     let foreign = Folder::with_certificate(&other.sign(&["127.0.0.1"]), &ca);
+    let refused = examine_peer_certificate(&files_with_ca(&foreign)).unwrap_err();
+    assert!(refused.reason.contains("does not accept"), "{refused}");
+    foreign.write("ca.pem", &format!("{}{}", ca.pem, other.pem));
     let foreign = peer(&foreign, None);
     let (served, asked) = between(&node, &foreign, "127.0.0.1").await;
     assert!(
