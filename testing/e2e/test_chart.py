@@ -177,6 +177,31 @@ def test_only_nodes_reach_the_peer_port(example):
                 assert rule["from"] == [{"podSelector": policy["spec"]["podSelector"]}]
 
 
+@each_example
+def test_nodes_are_probed_on_their_metrics_port(example):
+    for nodes in of_kind(example, "StatefulSet"):
+        (container,) = nodes["spec"]["template"]["spec"]["containers"]
+        for probe in "startupProbe", "livenessProbe", "readinessProbe":
+            assert container[probe]["httpGet"]["port"] == "metrics"
+
+
+@pytest.mark.parametrize(
+    ("values", "cores"),
+    [
+        ({}, ["4"]),
+        ({"resources": {"requests": {"cpu": "50m"}}}, ["1"]),
+        ({"resources": {"requests": {"cpu": "1100m"}}}, ["5"]),
+        ({"resources": {"requests": {"cpu": 1.5}}}, ["6"]),
+        ({"resources": None}, []),
+        ({"config": {"server": {"max_cores": 32}}}, ["32"]),
+        ({"config": {"server": {"max_cores": 0}}}, ["0"]),
+    ],
+)
+def test_nodes_get_four_times_their_cpu_request(values, cores):
+    rendered = chart.template(values=values).stdout
+    assert re.findall(r"max_cores = (.*)", rendered) == cores
+
+
 def test_pickers_connect_to_every_ready_node():
     """A Service with a cluster IP would give each picker one connection."""
     found = objects("picker")

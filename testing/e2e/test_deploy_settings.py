@@ -181,7 +181,8 @@ def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
             if len(row.get("tokens", [])) > 64
         ][-1]
     env = {"KUBECONFIG": api.kubeconfig}
-    nodes = start_cluster(config=chart.node_config("infernex"), env=env)
+    metrics = "--metrics-listen", "127.0.0.1:0"
+    nodes = start_cluster(*metrics, config=chart.node_config("infernex"), env=env)
 
     def matches(node):
         return len(node.workers()) == 2 and any(

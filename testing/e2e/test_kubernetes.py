@@ -288,7 +288,7 @@ def test_repeated_prompt_hits_the_cache_of_a_discovered_engine(kubernetes, envoy
 @needs_installation
 def test_pickers_query_every_node(kubernetes, envoy):
     """Through a ClusterIP, each of the two pickers would know only one of the three nodes."""
-    before = {node: queries(node) for node in addresses(kubernetes, NODES, 9590)}
+    before = {node: queries(node) for node in addresses(kubernetes, NODES, 9592)}
     with requests_flowing(envoy):
         for node, number in before.items():
             until(
@@ -311,7 +311,7 @@ def test_rolling_restart_of_the_index_fails_no_request_and_no_query(kubernetes, 
 @needs_installation
 def test_killed_index_pod_fails_no_request_and_no_query(kubernetes, envoy):
     def queries_of(pod):
-        return queries(f"{pod['status']['podIP']}:9590")
+        return queries(f"{pod['status']['podIP']}:9592")
 
     def restarts():
         return sum(

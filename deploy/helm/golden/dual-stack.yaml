@@ -131,6 +131,8 @@ data:
     ip_family = "ipv6"
     listen = "[::]:9590"
     log_format = "json"
+    max_cores = 4
+    metrics_listen = "[::]:9592"
 
 ---
 # Source: kvindex/templates/rbac.yaml
@@ -234,6 +236,9 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+    - name: metrics
+      port: 9592
+      targetPort: metrics
 ---
 # Source: kvindex/templates/services.yaml
 # Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
@@ -296,7 +301,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: db1729aaec730e7f42eb83b7843683714affd2c98c7f2a2956f8536ba6307c90
+        kvindex/restart-when-changed: cbf8dccbe8723512b43c9bf5294ddeea80ead921e3b628ac5ffe5e8bfbe5d5a1
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
@@ -353,24 +358,26 @@ spec:
               containerPort: 9590
             - name: peers
               containerPort: 9591
+            - name: metrics
+              containerPort: 9592
           # Loading a large index from disk takes time; /healthz already responds.
           startupProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet:
               path: /readyz
-              port: http
+              port: metrics
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2

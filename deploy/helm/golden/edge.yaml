@@ -80,6 +80,8 @@ data:
     data_dir = "/var/lib/kvindex/node"
     listen = "[::]:9590"
     log_format = "json"
+    max_cores = 1
+    metrics_listen = "[::]:9592"
 
 ---
 # Source: kvindex/templates/rbac.yaml
@@ -174,6 +176,9 @@ spec:
     - name: http
       port: 9590
       targetPort: http
+    - name: metrics
+      port: 9592
+      targetPort: metrics
 ---
 # Source: kvindex/templates/services.yaml
 # Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
@@ -233,7 +238,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 73c46ea99f314733c3c1c5e10ca24f6a6ed0044e1b3256db41636d7b6579518c
+        kvindex/restart-when-changed: b04065b3d15bcbaf11ae73e21a674f259bf223a36149680de8aa9e16fd7fa4e6
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
@@ -261,24 +266,26 @@ spec:
           ports:
             - name: http
               containerPort: 9590
+            - name: metrics
+              containerPort: 9592
           # Loading a large index from disk takes time; /healthz already responds.
           startupProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet:
               path: /readyz
-              port: http
+              port: metrics
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2

@@ -201,6 +201,8 @@ data:
     data_dir = "/var/lib/kvindex/node"
     listen = "[::]:9590"
     log_format = "json"
+    max_cores = 4
+    metrics_listen = "[::]:9592"
 
 ---
 # Source: kvindex/templates/picker.yaml
@@ -286,7 +288,7 @@ spec:
     app.kubernetes.io/instance: kvindex
     app.kubernetes.io/name: kvindex-picker
   ports:
-    - {name: ext-proc, port: 9002, targetPort: ext-proc, appProtocol: https}
+    - {name: ext-proc, port: 9002, targetPort: ext-proc, appProtocol: http2}
     - {name: http-admin, port: 9003, targetPort: admin}
 ---
 # Source: kvindex/templates/services.yaml
@@ -342,6 +344,9 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+    - name: metrics
+      port: 9592
+      targetPort: metrics
 ---
 # Source: kvindex/templates/services.yaml
 # Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
@@ -469,7 +474,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 6ab98363ec5e95e699ff35fb7da5456535f46b4f2b2ddcf0f0ddd0df1de54761
+        kvindex/restart-when-changed: 54f7105a8b83631c795336e5f1f768a1d32f0a2678a725d3577fb4c5e61c8542
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
@@ -526,24 +531,26 @@ spec:
               containerPort: 9590
             - name: peers
               containerPort: 9591
+            - name: metrics
+              containerPort: 9592
           # Loading a large index from disk takes time; /healthz already responds.
           startupProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet:
               path: /readyz
-              port: http
+              port: metrics
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2

@@ -128,6 +128,8 @@ data:
     data_dir = "/var/lib/kvindex/node"
     listen = "[::]:9590"
     log_format = "json"
+    max_cores = 4
+    metrics_listen = "[::]:9592"
 
 ---
 # Source: kvindex/templates/rbac.yaml
@@ -225,6 +227,9 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+    - name: metrics
+      port: 9592
+      targetPort: metrics
 ---
 # Source: kvindex/templates/services.yaml
 # Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
@@ -284,7 +289,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: b12a9b735936a773d1b9668fe2ee12f5170af45a3fe2cdeed1ee4f2dee294071
+        kvindex/restart-when-changed: c77833268f7dcca410376753d34b2d553128316265bfbeccf38249f489a8371c
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
@@ -341,24 +346,26 @@ spec:
               containerPort: 9590
             - name: peers
               containerPort: 9591
+            - name: metrics
+              containerPort: 9592
           # Loading a large index from disk takes time; /healthz already responds.
           startupProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet:
               path: /readyz
-              port: http
+              port: metrics
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2

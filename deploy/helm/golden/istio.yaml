@@ -201,6 +201,8 @@ data:
     data_dir = "/var/lib/kvindex/node"
     listen = "[::]:9590"
     log_format = "json"
+    max_cores = 1
+    metrics_listen = "[::]:9592"
 
 ---
 # Source: kvindex/templates/picker.yaml
@@ -342,6 +344,9 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+    - name: metrics
+      port: 9592
+      targetPort: metrics
 ---
 # Source: kvindex/templates/services.yaml
 # Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
@@ -468,7 +473,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 6ab98363ec5e95e699ff35fb7da5456535f46b4f2b2ddcf0f0ddd0df1de54761
+        kvindex/restart-when-changed: c9f23eafb53fa87e8db7fe6350342c82cc616feb8ec3a707152b36e2f3140cb6
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
@@ -525,24 +530,26 @@ spec:
               containerPort: 9590
             - name: peers
               containerPort: 9591
+            - name: metrics
+              containerPort: 9592
           # Loading a large index from disk takes time; /healthz already responds.
           startupProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet:
               path: /readyz
-              port: http
+              port: metrics
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
@@ -662,7 +669,7 @@ metadata: {name: llama, namespace: ai-inference, labels: {"app.kubernetes.io/ins
 spec:
   parentRefs: [{"name":"inference-gateway"}]
   rules:
-    - matches: [{path: {type: PathPrefix, value: /v1}}]
+    - matches: [{"path":{"type":"PathPrefix","value":"/v1"}}]
       backendRefs: [{group: inference.networking.k8s.io, kind: InferencePool, name: llama}]
       timeouts: {request: 0s}
 

@@ -35,7 +35,7 @@ spec:
             matchLabels:
               kubernetes.io/metadata.name: monitoring
       ports:
-        - {port: http, protocol: TCP}
+        - {port: metrics, protocol: TCP}
   egress:
     # DNS at any address, because node-local DNS caches are not pods.
     - ports:
@@ -141,6 +141,8 @@ data:
     drain = "30s"
     listen = "[::]:9590"
     log_format = "json"
+    max_cores = 4
+    metrics_listen = "[::]:9592"
     
     [tls]
     cert = "/etc/kvindex/tls/public/tls.crt"
@@ -273,6 +275,9 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+    - name: metrics
+      port: 9592
+      targetPort: metrics
 ---
 # Source: kvindex/templates/services.yaml
 # Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
@@ -356,7 +361,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: daccf4536e0395c19ccb6ad7d341c6f3f86680acb773c80b9a88accaa396ba0d
+        kvindex/restart-when-changed: dfbb34d2ae3921886cc4baa6ae4170dbfe68297cb62055339f565d52ec8a1063
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.
@@ -414,18 +419,20 @@ spec:
               containerPort: 9590
             - name: peers
               containerPort: 9591
+            - name: metrics
+              containerPort: 9592
           # Loading a large index from disk takes time; /healthz already responds.
           startupProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
               scheme: HTTPS
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:
             httpGet:
               path: /healthz
-              port: http
+              port: metrics
               scheme: HTTPS
             periodSeconds: 10
             timeoutSeconds: 5
@@ -433,7 +440,7 @@ spec:
           readinessProbe:
             httpGet:
               path: /readyz
-              port: http
+              port: metrics
               scheme: HTTPS
             periodSeconds: 2
             timeoutSeconds: 2
@@ -939,7 +946,7 @@ spec:
   namespaceSelector:
     matchNames: ["ai-inference"]
   endpoints:
-    - port: http
+    - port: metrics
       path: /metrics
       interval: 15s
       scheme: https

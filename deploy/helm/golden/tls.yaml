@@ -136,6 +136,7 @@ data:
     data_dir = "/var/lib/kvindex/node"
     listen = "[::]:9590"
     log_format = "json"
+    max_cores = 4
     metrics_listen = "[::]:9592"
     
     [tls]
@@ -306,7 +307,7 @@ spec:
         app.kubernetes.io/name: kvindex
         app.kubernetes.io/instance: kvindex
       annotations:
-        kvindex/restart-when-changed: 56dc585425fdc6012205fa449c355b3c26d1e57969a6e2f39c91cd33fd6c5d3d
+        kvindex/restart-when-changed: 0e030f8627c8d00ddc60b89ea96c22406e8206a9580cac95883bd14cdf0c5785
     spec:
       serviceAccountName: kvindex
       # Only discovery uses the API server.

@@ -115,9 +115,9 @@ service:
     name: cache-indexer-service
     port: 8080
 
-# 0: /metrics is on the public port. Otherwise it is only on this port.
+# The port of /metrics and of the kubelet's probes. It still answers when the public port is overloaded.
 metrics:
-  port: 0
+  port: 9592
 
 tls:
   # Secrets of type kubernetes.io/tls (tls.crt, tls.key). Nodes reload changed files.
@@ -210,7 +210,8 @@ monitoring:
 # No CPU limit, because throttling would delay heartbeats. The index may take half of the memory limit above 320 MiB:
 # 1.8 GiB of 4 GiB. Plan 320 MiB + 256 KiB for each event stream + 60 bytes for each entry (docs/operate/sizing.md).
 # A full index can need the whole limit, so change the request and the limit together.
-# By that guide, one core serves 100 busy engines at 60 % load.
+# By that guide, one core serves 100 busy engines at 60 % load. A node uses at most four times its CPU request, unless
+# config.server.max_cores says otherwise.
 resources:
   requests:
     cpu: "1"

@@ -15,12 +15,17 @@ const MAX_THREADS: usize = 8;
 /// that a single large batch fits.
 const MIN_BACKLOG_BYTES: u64 = 16 << 20;
 
+/// Returns the number of ingest threads of a node with this many cores.
+pub(super) fn threads_for(cores: usize) -> usize {
+    cores.div_ceil(4).min(MAX_THREADS)
+}
+
 section! {
     /// Configuration of receiving events.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct IngestConfig {
         /// Threads that receive events from engines.
-        pub threads: usize => cores().div_ceil(4).min(MAX_THREADS);
+        pub threads: usize => threads_for(cores());
         /// What to do with a worker's blocks when lost events cannot be recovered: purge or
         /// keep_as_suspect. A worker's own definition takes precedence.
         pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(GapPolicy::ALL);

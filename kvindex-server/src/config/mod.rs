@@ -34,7 +34,7 @@ use kvindex_engines::EngineAddress;
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS, MAX_SHARDS};
 pub use descriptors::DescriptorBudget;
 pub use dialects::{Dialects, DialectsConfig, L3Source};
-use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
+use forms::{Count, FilePath, Listen, ModelAddresses, Optional, Time};
 pub use forms::{InvalidValue, parse_duration, parse_size};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
@@ -62,6 +62,9 @@ section! {
         pub log: LogConfig;
         /// Maximum time that open calls may take to finish at shutdown.
         pub drain: Duration = "server.drain", "10s", Time(0..=3_600_000), live;
+        /// Most cores that the node sizes its threads and its concurrency limit for; 0 for all that
+        /// it may use. Set it if the node shares a large machine without a CPU limit.
+        pub max_cores: usize = "server.max_cores", "0", Count(0..=1 << 16);
         /// File with the API key of the engines (their --api-key), for the node's own calls to
         /// them. Changes of the file apply within seconds.
         pub engine_key_file: Option<PathBuf> = "server.engine_key_file", "", Optional("", FilePath);
@@ -98,6 +101,11 @@ impl Config {
     fn checked(from: &Reader) -> Result<Self, ConfigError> {
         let mut config = Self::read(from)?;
         config.access.derive_held_bytes(config.limits.body_bytes);
+        if config.max_cores != 0 {
+            let cores = limits::cores().min(config.max_cores);
+            config.access.running_queries = cores;
+            config.ingest.threads = ingest::threads_for(cores);
+        }
         config.cluster.check(&config, from)?;
         if config.workers.len() > config.limits.workers {
             let reason = format!("limits.max_workers is {}", config.limits.workers);

@@ -6,8 +6,6 @@ tls:
   public:
     clientCASecretName: kvindex-clients-ca
     clientAuth: require
-metrics:
-  port: 9592      # for probes and Prometheus, which have no client certificate
 access:
   secretName: kvindex-access
 networkPolicy:

@@ -9,7 +9,7 @@ the cluster when it stops, instead of taking its vote with it. */}}
 
 {{- define "kvindex.ownKeys" -}}
 {{- if include "kvindex.isNodeInside" . -}}
-  {{- dict "server.listen" "127.0.0.1:9590" "server.metrics_listen" (printf "[::]:%s" (include "kvindex.innerMetricsPort" .)) | toJson -}}
+  {{- dict "server.listen" "127.0.0.1:9590" "server.metrics_listen" (printf "[::]:%d" (int .Values.metrics.port)) | toJson -}}
 {{- else -}}
   {{- include "kvindex.statefulSetKeys" . -}}
 {{- end -}}
@@ -26,9 +26,7 @@ the cluster when it stops, instead of taking its vote with it. */}}
   {{- $_ := set $keys "cluster.peers" (printf "dns:%s:9591" (include "kvindex.peersHost" .)) -}}
   {{- $_ := set $keys "cluster.size" .Values.cluster.size -}}
 {{- end -}}
-{{- if .Values.metrics.port -}}
-  {{- $_ := set $keys "server.metrics_listen" (printf "[::]:%d" (int .Values.metrics.port)) -}}
-{{- end -}}
+{{- $_ := set $keys "server.metrics_listen" (printf "[::]:%d" (int .Values.metrics.port)) -}}
 {{- if include "kvindex.publicSecret" . -}}
   {{- $_ := set $keys "tls.cert" (printf "%s/public/tls.crt" $tls) -}}
   {{- $_ := set $keys "tls.key" (printf "%s/public/tls.key" $tls) -}}
@@ -92,6 +90,9 @@ the cluster when it stops, instead of taking its vote with it. */}}
   {{- if regexMatch "^[0-9]+$" (get $config "discovery.port" | toString) }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
   {{- /* All other pods. Only those that run an engine become workers. */ -}}
   {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker,%[1]s-router)" (include "kvindex.name" .))) $config -}}
+{{- end -}}
+{{- if not (or (include "kvindex.isNodeInside" .) (hasKey $config "server.max_cores")) -}}
+  {{- with include "kvindex.maxCores" . }}{{ $_ := set $config "server.max_cores" (int .) }}{{ end -}}
 {{- end -}}
 {{- merge (include "kvindex.ownKeys" . | fromJson) (include "kvindex.aliasKeys" . | fromJson) $config | toJson -}}
 {{- end -}}
@@ -204,13 +205,10 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- if and $v.tls.public.clientCASecretName (not (include "kvindex.publicSecret" .)) -}}
   {{- fail "tls.public.clientCASecretName needs tls.public.secretName or tls.certManager.enabled: without a server certificate the port does not use TLS" -}}
 {{- end -}}
-{{- if and $v.tls.public.clientCASecretName (eq $v.tls.public.clientAuth "require") (not $v.metrics.port) -}}
-  {{- fail "tls.public.clientAuth = require needs metrics.port, such as 9592: the kubelet and Prometheus have no client certificate, and that port does not require one" -}}
-{{- end -}}
 {{- if and $v.tls.peer.secretName (not $v.cluster.enabled) -}}
   {{- fail "tls.peer.secretName is for the nodes of a cluster: set cluster.enabled, or leave it empty" -}}
 {{- end -}}
-{{- if and (gt (int $v.metrics.port) 0) (or (eq (int $v.metrics.port) 9590) (eq (int $v.metrics.port) 9591)) -}}
+{{- if or (eq (int $v.metrics.port) 9590) (eq (int $v.metrics.port) 9591) -}}
   {{- fail (printf "metrics.port = %d is taken: 9590 is the public port, 9591 the peer port" (int $v.metrics.port)) -}}
 {{- end -}}
 {{- if and $v.service.alias.enabled (eq $v.service.alias.name (include "kvindex.serviceName" .)) -}}

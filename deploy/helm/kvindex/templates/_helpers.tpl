@@ -131,14 +131,14 @@ labels:
 {{- else }}{{ $number }}{{ end -}}
 {{- end -}}
 
-{{/* Name of the port that serves /metrics. */}}
-{{- define "kvindex.metricsPort" -}}
-{{- if or .Values.metrics.port (include "kvindex.isNodeInside" .) }}metrics{{ else }}http{{ end -}}
+{{/* Four times the nodes' CPU request, rounded up; empty without a request. Without a CPU limit, a node would count all
+cores of its host, and start more queries at once than its share of a busy host can finish. */}}
+{{- define "kvindex.maxCores" -}}
+{{- with dig "requests" "cpu" "" (.Values.resources | default dict) -}}
+  {{- $request := toString . -}}
+  {{- $cores := divf (trimSuffix "m" $request) (ternary 1000 1 (hasSuffix "m" $request)) -}}
+  {{- mulf $cores 4 | ceil | int | max 1 -}}
 {{- end -}}
-
-{{/* An embedded node offers nothing but this port to other pods. */}}
-{{- define "kvindex.innerMetricsPort" -}}
-{{- .Values.metrics.port | default 9592 | int -}}
 {{- end -}}
 
 {{/* A value in TOML syntax. Helm may pass integers as floats, which are a different type in TOML. */}}

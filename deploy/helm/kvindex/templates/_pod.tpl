@@ -1,17 +1,13 @@
 {{/* Parts of the pods' definitions. */}}
 
-{{/* The kubelet has no client certificate. If the public port requires one, probes use the metrics port. */}}
+{{/* Probes use the metrics port, because an overloaded public port would drop them, and may need a client certificate. */}}
 {{- define "kvindex.probe" -}}
 httpGet:
   path: {{ .path }}
-  port: {{ include "kvindex.probePort" .root }}
+  port: metrics
   {{- if include "kvindex.publicSecret" .root }}
   scheme: HTTPS
   {{- end }}
-{{- end -}}
-
-{{- define "kvindex.probePort" -}}
-{{- if and .Values.tls.public.clientCASecretName (eq .Values.tls.public.clientAuth "require") -}}metrics{{ else }}http{{ end -}}
 {{- end -}}
 
 {{/* Where pods run. "siblings" selects the pods that should run apart: labelSelector, and optionally matchLabelKeys. */}}

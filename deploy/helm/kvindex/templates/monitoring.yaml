@@ -17,7 +17,7 @@ spec:
   namespaceSelector:
     matchNames: [{{ .Release.Namespace | quote }}]
   endpoints:
-    - port: {{ include "kvindex.metricsPort" . }}
+    - port: metrics
       path: /metrics
       interval: {{ $monitor.interval }}
       {{- if include "kvindex.publicSecret" . }}

@@ -36,7 +36,7 @@ spec:
     - from:
         {{- toYaml . | nindent 8 }}
       ports:
-        - {port: {{ include "kvindex.metricsPort" $ }}, protocol: TCP}
+        - {port: metrics, protocol: TCP}
     {{- end }}
     {{- with $policy.extraIngress }}
     {{- toYaml . | nindent 4 }}

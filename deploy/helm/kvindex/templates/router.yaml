@@ -38,7 +38,7 @@ spec:
   ports:
     - {name: http-admin, port: 8081, targetPort: admin}
     {{- if $hasNode }}
-    - {name: metrics, port: {{ include "kvindex.innerMetricsPort" . }}, targetPort: metrics}
+    - {name: metrics, port: {{ .Values.metrics.port }}, targetPort: metrics}
     {{- end }}
 ---
 apiVersion: apps/v1
@@ -93,7 +93,7 @@ spec:
             - {name: http, containerPort: 8080}
             - {name: admin, containerPort: 8081}
             {{- if $hasNode }}
-            - {name: metrics, containerPort: {{ include "kvindex.innerMetricsPort" . }}}
+            - {name: metrics, containerPort: {{ .Values.metrics.port }}}
             {{- end }}
           livenessProbe: {httpGet: {path: /healthz, port: admin}, timeoutSeconds: 5, failureThreshold: 6}
           # A router is ready while it has an engine.

@@ -43,11 +43,9 @@ spec:
       port: 9591
       targetPort: peers
     {{- end }}
-    {{- if .Values.metrics.port }}
     - name: metrics
       port: {{ .Values.metrics.port }}
       targetPort: metrics
-    {{- end }}
 ---
 # Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
 apiVersion: v1

@@ -89,10 +89,8 @@ spec:
             - name: peers
               containerPort: 9591
             {{- end }}
-            {{- if .Values.metrics.port }}
             - name: metrics
               containerPort: {{ .Values.metrics.port }}
-            {{- end }}
           # Loading a large index from disk takes time; /healthz already responds.
           startupProbe:
             {{- include "kvindex.probe" (dict "root" . "path" "/healthz") | nindent 12 }}

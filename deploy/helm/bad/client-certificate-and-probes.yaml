@@ -1,2 +1,0 @@
-# refused with: tls.public.clientAuth = require needs metrics.port
-tls: {public: {secretName: public, clientCASecretName: clients}}
