@@ -712,10 +712,10 @@ class WithABadNode(unittest.TestCase):
             f'[[tokens]]\nname = "a"\nsha256 = "{ABC}"\nrights = ["read"]\ntenants = ["*"]\nqueries_per_s = 1\n'
         )
         access.flush()
-        nodes = [Node(), Node(), Node("--access-file", access.name)]
-        for node in nodes:
+        self.nodes = [Node(), Node(), Node("--access-file", access.name)]
+        for node in self.nodes:
             self.addCleanup(node.stop)
-        self.addresses = [node.address for node in nodes]
+        self.addresses = [node.address for node in self.nodes]
 
     def answers(self, client: Client, calls: int) -> int:
         return sum(bool(client.match_tokens("llama", [1])) for _ in range(calls))
@@ -728,9 +728,31 @@ class WithABadNode(unittest.TestCase):
             while self.answers(client, 30) < 30:
                 self.assertLess(time.monotonic(), deadline, "the node was not left")
 
+    def test_client_keeps_both_nodes_that_remain_of_three(self) -> None:
+        """Under overload, the last node would otherwise get all calls."""
+        self.nodes[0].stop()
+        deadline = time.monotonic() + SOON
+        with Client(self.addresses, token="abc", routing_timeout=SOON) as client:
+            while self.answers(client, 30) == 30:
+                self.assertLess(time.monotonic(), deadline, "no call was refused")
+            several_intervals = time.monotonic() + 3
+            while time.monotonic() < several_intervals:
+                self.assertLess(self.answers(client, 200), 200, "the node was left")
+
+    def test_client_leaves_a_hung_node_among_two(self) -> None:
+        hung = self.nodes[0].process
+        with Client(self.addresses[:2]) as client:
+            self.answers(client, 30)
+            hung.send_signal(signal.SIGSTOP)
+            self.addCleanup(hung.send_signal, signal.SIGCONT)
+            # gRPC's keep-alive would leave it too, after 15 s.
+            deadline = time.monotonic() + 10
+            with ThreadPoolExecutor(8) as pool:
+                while sum(pool.map(self.answers, [client] * 8, [5] * 8)) < 40:
+                    self.assertLess(time.monotonic(), deadline, "the node was not left")
+
     def test_client_works_if_grpc_lacks_outlier_detection(self) -> None:
-        unknown: dict[str, Any] = {"no_such_policy": {}}
-        with mock.patch.dict(_channels._OUTLIER_DETECTION, unknown, clear=True):
+        with mock.patch.object(_channels, "_OUTLIER_DETECTION", "no_such_policy"):
             client = Client(self.addresses[:2], routing_timeout=SOON)
         with client:
             self.assertEqual(self.answers(client, 4), 4)

@@ -10,7 +10,9 @@ import time
 
 import pytest
 
+from rig import processes
 from rig.background import repeating
+from rig.node import start_cluster
 from rig.processes import until
 from rig.publisher import Publisher
 
@@ -149,3 +151,17 @@ def test_the_only_node_makes_changes_at_once_after_a_freeze(node):
             node, "/v1/workers", {"worker_id": "w", "model": MODEL}
         )
     assert change.getresponse().status == 200
+
+
+def test_a_change_waits_for_the_successor_of_a_killed_leader():
+    nodes = start_cluster()
+    for turn, killed in enumerate(nodes):
+        processes.kill(killed.process)
+        survivor = nodes[turn - 1]
+        # The survivor has noticed the closed connection when it has answered a later call.
+        survivor.workers()
+        # Workers of all shards, so that one had the killed node as its leader.
+        for number in range(12):
+            worker = {"worker_id": f"w-{turn}-{number}", "model": "m"}
+            survivor.call("/v1/workers", worker)
+        killed.start()

@@ -14,26 +14,22 @@ use super::integrity::divergence;
 use super::leadership::handover;
 use super::membership::{commands, former_members};
 use super::peers::disk_faults;
+use super::peers::error::PeerCallError;
 use super::peers::listener::PeerHandler;
 use super::peers::messages::{MemberRequest, NodeRequest, NodeResponse};
 
-/// A call to another node got no readable response.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct PeerCallError(pub(super) String);
-
-/// Sends an encoded request. After an error, the other node may or may not have processed it.
+/// Sends an encoded request.
 pub(super) async fn send(
     transport: &dyn Transport,
     address: &str,
     request: Bytes,
     timeout: Duration,
 ) -> Result<NodeResponse, PeerCallError> {
-    let response = transport.call(address, request, timeout).await;
-    match decode_response(&response.map_err(|error| PeerCallError(error.to_string()))?) {
+    let response = transport.call(address, request, timeout).await?;
+    match decode_response(&response) {
         Ok(response) => Ok(response),
         Err(ReplyError::Refused(reason)) => Ok(NodeResponse::Refused(reason)),
-        Err(error) => Err(PeerCallError(error.to_string())),
+        Err(error) => Err(PeerCallError::Unanswered(error.to_string())),
     }
 }
 

@@ -79,6 +79,7 @@ use kvindex_core::replication::{
 };
 
 use crate::node::Node;
+use peers::error::PeerCallError;
 use peers::messages::{MemberRequest, NodeRequest, NodeResponse};
 use streams::assignment::StreamAssignment;
 
@@ -508,7 +509,7 @@ impl Cluster {
         address: &str,
         request: &NodeRequest,
         timeout: Duration,
-    ) -> Result<NodeResponse, dispatch::PeerCallError> {
+    ) -> Result<NodeResponse, PeerCallError> {
         let request = Envelope::AnyNode.encode_request(request);
         dispatch::send(&*self.transport, address, request, timeout).await
     }
@@ -519,12 +520,10 @@ impl Cluster {
         address: &str,
         request: MemberRequest,
         timeout: Duration,
-    ) -> Result<NodeResponse, dispatch::PeerCallError> {
+    ) -> Result<NodeResponse, PeerCallError> {
         let cluster = self
             .replica()
-            .ok_or_else(|| {
-                dispatch::PeerCallError("this node has not joined a cluster yet".into())
-            })?
+            .ok_or_else(|| PeerCallError::NotSent("this node has not joined a cluster yet".into()))?
             .identity()
             .cluster;
         let request = Envelope::Member(cluster).encode_request(&request);

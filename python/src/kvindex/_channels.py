@@ -20,10 +20,18 @@ from ._calls import Call
 from ._settings import Settings, Token
 
 _ROUND_ROBIN: dict[str, Any] = {"round_robin": {}}
-# The fields are those of gRFC A50. A node is ejected if over 20 % of its calls in half a second fail. A further node is
-# ejected only while less than a third are, so that an overload of all nodes does not move to a single one.
-_OUTLIER_DETECTION = {
-    "outlier_detection_experimental": {
+_OUTLIER_DETECTION = "outlier_detection_experimental"
+_ANY_NODE = {"loadBalancingConfig": [_ROUND_ROBIN]}
+
+
+def _fresh_nodes(settings: Settings) -> dict[str, Any]:
+    """Returns the service config of the channel to fresh nodes. Outlier detection has the fields of gRFC A50."""
+    # gRPC counts a dead node among those that it keeps. So with one of three down, it would eject a second, and
+    # overload the last. It ejects none while fewer than `minimumHosts` get calls.
+    minimum_hosts = 2 if len(settings.addresses()) == 2 else 3
+    # A node is ejected if over 20 % of its calls in half a second fail. A further node is ejected only while less than
+    # a third are, so that an overload of all nodes does not move to a single one.
+    outlier_detection = {
         "interval": "0.5s",
         "baseEjectionTime": "3s",
         "maxEjectionTime": "10s",
@@ -31,19 +39,16 @@ _OUTLIER_DETECTION = {
         "failurePercentageEjection": {
             "threshold": 20,
             "enforcementPercentage": 100,
-            "minimumHosts": 2,
+            "minimumHosts": minimum_hosts,
             "requestVolume": 5,
         },
         "childPolicy": [_ROUND_ROBIN],
     }
-}
-
-_ANY_NODE = {"loadBalancingConfig": [_ROUND_ROBIN]}
-_FRESH_NODES = {
-    # gRPC takes the first policy that it knows.
-    "loadBalancingConfig": [_OUTLIER_DETECTION, _ROUND_ROBIN],
-    "healthCheckConfig": {"serviceName": "kvindex.fresh"},
-}
+    return {
+        # gRPC takes the first policy that it knows.
+        "loadBalancingConfig": [{_OUTLIER_DETECTION: outlier_detection}, _ROUND_ROBIN],
+        "healthCheckConfig": {"serviceName": "kvindex.fresh"},
+    }
 
 
 def _open(module: Any, settings: Settings, config: dict[str, Any]) -> Any:
@@ -64,7 +69,7 @@ def _found_no_node(error: Any) -> bool:
 class Channel:
     def __init__(self, settings: Settings, token: Token) -> None:
         self._token = token
-        self._fresh = _open(grpc, settings, _FRESH_NODES)
+        self._fresh = _open(grpc, settings, _fresh_nodes(settings))
         self._fallback = _open(grpc, settings, _ANY_NODE)
 
     def call(self, call: Call, request: Any, timeout: float) -> Any:
@@ -117,7 +122,7 @@ class AsyncChannel:
         channels = self._by_loop.get(running)
         if channels is None:
             channels = self._by_loop[running] = (
-                _open(grpc.aio, self._settings, _FRESH_NODES),
+                _open(grpc.aio, self._settings, _fresh_nodes(self._settings)),
                 _open(grpc.aio, self._settings, _ANY_NODE),
             )
             for loop in list(self._by_loop):

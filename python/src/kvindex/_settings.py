@@ -55,7 +55,7 @@ class Settings:
 
     @functools.cached_property
     def _target(self) -> str:
-        servers = self._addresses()
+        servers = self.addresses()
         if not servers:
             raise ValueError(
                 "servers is empty: give at least one address, such as 127.0.0.1:9590"
@@ -75,7 +75,8 @@ class Settings:
             "or one name that resolves to all nodes"
         )
 
-    def _addresses(self) -> list[str]:
+    def addresses(self) -> list[str]:
+        """Returns each entry of `servers` as `host:port`."""
         servers = self.servers
         if isinstance(servers, str):
             servers = re.split(", *", servers)
@@ -109,7 +110,7 @@ class Settings:
         if not isinstance(self.servers, str) or "," in self.servers:
             # By default gRPC sends all addresses joined as the authority, which is invalid and rejected by the nodes.
             options.append(
-                ("grpc.default_authority", self.server_name or self._addresses()[0])
+                ("grpc.default_authority", self.server_name or self.addresses()[0])
             )
         if self.server_name is not None:
             options.append(("grpc.ssl_target_name_override", self.server_name))

@@ -248,7 +248,10 @@ impl Transport for SimTransport {
             match delivery {
                 Ok(Ok(Delivery::Reply(answer))) => return Ok(answer),
                 Ok(Ok(Delivery::NoProcess)) => {
-                    return Err(unreachable("no process is running at this address"));
+                    return Err(TransportError::NotSent {
+                        address: address.into(),
+                        reason: "no process is running at this address".into(),
+                    });
                 }
                 Ok(Ok(Delivery::Lost) | Err(_)) => sleep_until(deadline).await,
                 Err(_) => {}

@@ -115,7 +115,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
 impl<S: AsyncWrite + Unpin> Flusher<S> {
     /// Sends the rest and closes the stream. A connection may end without doing so itself, for
     /// example after a request with an `upgrade` header.
-    pub(super) async fn finish(self) {
+    pub(super) async fn finish(&self) {
         let ended = poll_fn(|cx| {
             let mut inner = self.inner.lock();
             ready!(inner.poll_send(cx))?;

@@ -21,11 +21,13 @@ const NO_TIMEOUTS: Timeouts = Timeouts {
     handshake: NEVER,
     idle: NEVER,
     write: NEVER,
+    linger: Duration::ZERO,
 };
 const SHORT_TIMEOUTS: Timeouts = Timeouts {
     handshake: Duration::from_millis(300),
     idle: Duration::from_millis(600),
     write: NEVER,
+    linger: Duration::ZERO,
 };
 const GET: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 /// An authorized call whose response never ends.
@@ -539,4 +541,24 @@ async fn response_can_close_its_http2_connection_without_failing_other_calls() {
     assert_eq!(last.await.unwrap().status(), 200);
     assert_eq!(slow.await.unwrap().status(), 200);
     served.wait_until_no_connection_is_counted().await;
+}
+
+/// nginx stops calling a server that resets a connection while nginx is still sending a request.
+#[tokio::test]
+async fn client_can_go_on_sending_after_a_response_that_closes() {
+    let timeouts = Timeouts {
+        linger: NEVER,
+        ..NO_TIMEOUTS
+    };
+    let served = open_with(1, Scheme::Http, timeouts);
+    let mut client = TcpStream::connect(served.address).await.unwrap();
+    let head = b"GET /close HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n";
+    client.write_all(head).await.unwrap();
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(response.ends_with("last"), "{response}");
+    for _ in 0..100 {
+        client.write_all(b"body").await.unwrap();
+        tokio::task::yield_now().await;
+    }
 }

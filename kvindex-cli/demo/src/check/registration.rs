@@ -7,15 +7,10 @@ use kvindex_client::v1::query_service_client::QueryServiceClient;
 use kvindex_emulator::recording::{
     EngineEndpoints, EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header,
 };
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 /// Marks the workers of a recording, which a later replay may replace.
 const REPLAYED_LABEL: &str = "kvindex.io/replayed";
-const RETRY_DELAY: Duration = Duration::from_millis(100);
-const RETRY_TIME: Duration = Duration::from_secs(2);
 
 /// Registers every engine of a recording and returns the worker IDs. Repeating a registration is
 /// not an error, but a worker that no replay has registered is never replaced.
@@ -30,28 +25,11 @@ pub async fn register(
     let mut workers = Vec::with_capacity(endpoints.len());
     for (engine, recorded) in endpoints.iter().zip(&header.engines) {
         let request = registration(header, recorded, engine, model);
-        let registered =
-            repeat_if_unavailable(async || client.register(request.clone()).await).await;
+        let registered = client.register(request).await;
         registered.with_context(|| format!("cannot register {}", engine.name))?;
         workers.push(engine.name.clone());
     }
     Ok(workers)
-}
-
-/// Repeats a change whose outcome the node does not know. In a cluster that has only just formed, a
-/// node may not have reached its leader yet.
-async fn repeat_if_unavailable<T>(
-    mut change: impl AsyncFnMut() -> Result<T, Status>,
-) -> Result<T, Status> {
-    let deadline = Instant::now() + RETRY_TIME;
-    loop {
-        match change().await {
-            Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
-                sleep(RETRY_DELAY).await;
-            }
-            result => return result,
-        }
-    }
 }
 
 async fn check_ids_are_free(channel: Channel, endpoints: &[EngineEndpoints]) -> anyhow::Result<()> {
@@ -139,23 +117,5 @@ fn group_kind(kind: EventGroupKind) -> v1::GroupKind {
         EventGroupKind::FullAttention => v1::GroupKind::FullAttention,
         EventGroupKind::SlidingWindow => v1::GroupKind::SlidingWindow,
         EventGroupKind::Mamba => v1::GroupKind::Mamba,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn only_an_unavailable_node_is_asked_again_and_not_for_ever() {
-        for (code, failures, is_ok) in [
-            (Code::Unavailable, 3, true),
-            (Code::Unavailable, 1000, false),
-            (Code::InvalidArgument, 1, false),
-        ] {
-            let mut errors = std::iter::repeat_n(Status::new(code, ""), failures);
-            let result = repeat_if_unavailable(async || errors.next().map_or(Ok(()), Err)).await;
-            assert_eq!(result.is_ok(), is_ok, "{code} {failures}");
-        }
     }
 }

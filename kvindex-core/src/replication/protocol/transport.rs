@@ -6,11 +6,20 @@ use futures_util::future::BoxFuture;
 use std::fmt::Debug;
 use std::time::Duration;
 
-/// Why a call returned no response. The other node may have processed the request anyway.
+/// Why a call returned no response. Except after `NotSent`, the other node may have processed the
+/// request anyway.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransportError {
-    /// There is no connection to the node.
+    /// No connection could be opened, so the node has not received the request.
+    #[error("{address} cannot be reached: {reason}")]
+    NotSent {
+        /// Address of the node.
+        address: String,
+        /// Cause of the failure.
+        reason: String,
+    },
+    /// The connection has failed, perhaps after the request was sent.
     #[error("{address} cannot be reached: {reason}")]
     Unreachable {
         /// Address of the node.

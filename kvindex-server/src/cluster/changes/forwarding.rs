@@ -11,6 +11,7 @@ use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId};
 
 use super::stream_claims::HeldClaim;
 use crate::cluster::Cluster;
+use crate::cluster::peers::error::PeerCallError;
 use crate::cluster::peers::messages::{Handshake, MemberRequest, NodeRequest, NodeResponse};
 use crate::cluster::state::command::HostCommand;
 use crate::cluster::state::directory::{DirectoryAnswer, DirectoryChange};
@@ -291,9 +292,8 @@ impl Cluster {
             Ok(other) => Err(ClusterError::UnknownOutcome {
                 reason: other.into_reason(),
             }),
-            Err(error) => Err(ClusterError::UnknownOutcome {
-                reason: error.to_string(),
-            }),
+            Err(PeerCallError::NotSent(reason)) => Err(no_leader(&reason)),
+            Err(PeerCallError::Unanswered(reason)) => Err(ClusterError::UnknownOutcome { reason }),
         }
     }
 

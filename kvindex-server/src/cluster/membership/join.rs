@@ -198,7 +198,7 @@ impl Cluster {
         let answer = self
             .call_peer(address, &request, self.settings.change_timeout)
             .await
-            .map_err(|error| JoinAttemptError(error.0))?;
+            .map_err(|error| JoinAttemptError(error.to_string()))?;
         let NodeResponse::Joined {
             cluster,
             node,

@@ -210,6 +210,12 @@ pub(super) fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
+/// Returns true if a call has failed while its connection was being opened.
+pub(super) fn is_connect_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    std::iter::successors(Some(error), |error| error.source())
+        .any(<dyn std::error::Error>::is::<tonic::ConnectError>)
+}
+
 /// Formats an error and its causes in one line. The outermost error alone often gives no reason.
 fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();

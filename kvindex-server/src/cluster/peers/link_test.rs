@@ -14,7 +14,7 @@ use super::link::LinkSettings;
 use super::transport::GrpcTransport;
 use kvindex_testkit::test_clock::ignore_stalls;
 
-/// A call that takes this long fails with `Timeout`, so `Unreachable` shows that it did not wait.
+/// A call that takes this long fails with `Timeout`, so any other error shows that it did not wait.
 const SOON: Duration = wait::TIMEOUT;
 
 /// Returns settings whose timeouts do not expire when the test is stalled.
@@ -88,7 +88,7 @@ async fn refused_connections_fail_calls_before_their_timeout() {
     let refused = join_all((0..500).map(|_| call_error(&transport, &free, SOON))).await;
     for error in refused {
         assert!(
-            matches!(&error, TransportError::Unreachable { reason, .. } if reason.contains("refused")),
+            matches!(&error, TransportError::NotSent { reason, .. } if reason.contains("refused")),
             "{error}"
         );
     }
@@ -107,7 +107,7 @@ async fn invalid_addresses_fail_calls_immediately() {
     ] {
         let error = call_error(&transport, address, SOON).await;
         assert!(
-            matches!(error, TransportError::Unreachable { .. }),
+            matches!(error, TransportError::NotSent { .. }),
             "{address}: {error}"
         );
     }
@@ -186,7 +186,7 @@ async fn full_accept_queue_fails_calls_within_their_timeout() {
     assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
     let error = call_error(&transport, &address, SOON).await;
     assert!(
-        matches!(&error, TransportError::Unreachable { reason, .. } if reason.contains("no connection")),
+        matches!(&error, TransportError::NotSent { reason, .. } if reason.contains("no connection")),
         "{error}"
     );
 }

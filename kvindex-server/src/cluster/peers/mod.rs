@@ -9,6 +9,7 @@
 pub(super) mod addresses;
 pub(super) mod application_calls;
 pub(crate) mod disk_faults;
+pub(super) mod error;
 pub(super) mod link;
 pub(super) mod listener;
 pub(super) mod messages;

@@ -175,7 +175,15 @@ impl GrpcTransport {
             address: address.to_owned(),
             after: timeout,
         })?;
-        let reply = answer.map_err(|status| unreachable(describe_status(&status)))?;
+        let reply = answer.map_err(|status| {
+            let reason = describe_status(&status);
+            if link::is_connect_error(&status) {
+                let address = address.to_owned();
+                TransportError::NotSent { address, reason }
+            } else {
+                unreachable(reason)
+            }
+        })?;
         let body = reply.into_inner().body;
         if is_refusal(&body) {
             self.reconnect(&link, address);

@@ -138,7 +138,9 @@ async fn call(
 
 fn reason(result: Result<Bytes, TransportError>) -> String {
     match result {
-        Err(TransportError::Unreachable { reason, .. }) => reason,
+        Err(
+            TransportError::Unreachable { reason, .. } | TransportError::NotSent { reason, .. },
+        ) => reason,
         other => panic!("not unreachable: {other:?}"),
     }
 }
@@ -287,8 +289,12 @@ async fn restarted_server_is_reachable_again() {
             server.script.wait_begun(begun + 1).await;
             server.kill()
         });
-        // The open call fails with its connection, not by timeout.
-        assert!(!reason(hanging).is_empty());
+        // The open call fails with its connection, not by timeout. It must not count as unsent, or a
+        // change could be made twice.
+        assert!(
+            matches!(hanging, Err(TransportError::Unreachable { .. })),
+            "{hanging:?}"
+        );
         assert!(!reason(call(&transport, &address, "x").await).is_empty());
         server = Server::at(port).await;
         wait::until("the link reconnects", async || {
