@@ -9,7 +9,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from rig import ROOT, chart, processes, tools
+from rig import ROOT, chart, pages, processes, tools
 
 pytestmark = pytest.mark.needs(tools.HELM)
 each_example = pytest.mark.parametrize("example", chart.examples())
@@ -515,3 +515,20 @@ def test_service_and_destination_rule_fit_the_pickers_port(flags, protocol):
     found = with_picker("picker.istio=true", f"picker.extraArgs={json.dumps(flags)}")
     assert found["Service", "kvindex-picker"]["ports"][0]["appProtocol"] == protocol
     assert (("DestinationRule", "kvindex-picker") in found) == (protocol == "https")
+
+
+def test_without_istio_the_pickers_port_declares_http2():
+    found = with_picker("picker.istio=false")
+    assert found["Service", "kvindex-picker"]["ports"][0]["appProtocol"] == "http2"
+
+
+def test_the_guides_second_model_gets_a_route_of_its_own():
+    step = pages.section("docs/router/kubernetes-gateway.md", "A second model")
+    values = yaml.safe_load(pages.code_blocks(step, "yaml")[0])
+    rendered = chart.template(*chart.examples()["picker"], values=values).stdout
+    name = values["picker"]["inferencePool"]["name"]
+    route = chart.objects(rendered)["HTTPRoute", name]["spec"]
+    assert route["hostnames"] == values["picker"]["route"]["hostnames"]
+    assert route["rules"][0]["matches"] == [
+        {"path": {"type": "PathPrefix", "value": "/v1"}}
+    ]

@@ -83,6 +83,11 @@ picker:
     # With FailOpen and no picker, clients can name a source of KV. Do not use it with peer tiers or P/D connectors.
     failureMode: FailClose
   gateways: []              # parentRefs; if set, the chart creates an HTTPRoute to the pool
+  # The requests that this route takes, as in an HTTPRoute. Each further model behind one Gateway needs its own.
+  route:
+    hostnames: []
+    matches:
+      - path: {type: PathPrefix, value: /v1}
   # The namespaces of the gateways' pods, in addition to those of `gateways`. If neither names one: the release's.
   gatewayNamespaces: []
   # Creates a DestinationRule, and an EnvoyFilter in each of these namespaces. Without them, every request through an

@@ -38,8 +38,9 @@ spec:
   selector:
     {{- toYaml $labels | nindent 4 }}
   ports:
-    {{- /* A sidecar would parse the TLS of a port that declares http2 or grpc as plain text. */}}
-    - {name: ext-proc, port: 9002, targetPort: ext-proc, appProtocol: {{ if include "kvindex.pickerUsesTls" . }}https{{ else }}kubernetes.io/h2c{{ end }}}
+    {{- /* For GKE, http2 means HTTP/2 over TLS. Istio's sidecars would parse such a port as plain text. */}}
+    {{- $overTls := ternary "https" "http2" (not (empty (include "kvindex.usesIstio" .))) }}
+    - {name: ext-proc, port: 9002, targetPort: ext-proc, appProtocol: {{ if include "kvindex.pickerUsesTls" . }}{{ $overTls }}{{ else }}kubernetes.io/h2c{{ end }}}
     - {name: http-admin, port: 9003, targetPort: admin}
 ---
 apiVersion: apps/v1
@@ -103,6 +104,9 @@ spec:
   selector:
     matchLabels:
       {{- range $key, $value := . }}
+      {{- if kindIs "map" $value }}
+        {{- fail (printf "picker.inferencePool.selector.%s is a map, because --set splits a label at its dots: use --set-json 'picker.inferencePool.selector={\"LABEL\": \"VALUE\"}'" $key) }}
+      {{- end }}
       {{ $key }}: {{ quote $value }}
       {{- end }}
   targetPorts:
@@ -118,8 +122,11 @@ kind: HTTPRoute
 metadata: {name: {{ $pool.name }}, namespace: {{ $.Release.Namespace }}, labels: {{ toJson $metadata.labels }}}
 spec:
   parentRefs: {{ toJson . }}
+  {{- with $picker.route.hostnames }}
+  hostnames: {{ toJson . }}
+  {{- end }}
   rules:
-    - matches: [{path: {type: PathPrefix, value: /v1}}]
+    - matches: {{ toJson $picker.route.matches }}
       backendRefs: [{group: inference.networking.k8s.io, kind: InferencePool, name: {{ $pool.name }}}]
       timeouts: {request: 0s}
 {{- end }}
