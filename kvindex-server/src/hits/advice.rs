@@ -624,8 +624,8 @@ fn remedy_without_match(reason: &str) -> &'static str {
             "An API key is matched only after an engine has accepted it. Reuse keys between requests."
         }
         _ => {
-            "kvindex cannot know the tokens of such requests. It still keeps each conversation at one engine, and \
-             balances the load."
+            "kvindex cannot know the tokens of such requests. It routes them by their text and by the load. If \
+             their beginnings are equal, send a session id in `x-session-id`."
         }
     }
 }

@@ -61,18 +61,18 @@ impl RenderedPart {
     /// Returns when the request is rendered.
     #[must_use]
     pub fn render_time(self) -> RenderTime {
-        let is_outgrown = GROWTH * self.length <= self.whole_length;
         let is_too_short = match self.relation {
             PartRelation::EarlierTurn => false,
-            PartRelation::Opening => is_outgrown,
+            PartRelation::Opening => true,
             PartRelation::Other => 100 * self.length < LEAST_PERCENT * self.whole_length,
         };
         if is_too_short {
             return RenderTime::Now;
         }
+        let is_outgrown = GROWTH * self.length <= self.whole_length;
         // Render again after a miss too: the known prefix may be out of date, because a template
         // now renders the earlier turns differently.
-        if is_outgrown || self.was_missed || self.relation == PartRelation::Opening {
+        if is_outgrown || self.was_missed {
             RenderTime::Later
         } else {
             RenderTime::Never
@@ -122,7 +122,7 @@ mod tests {
         for (length, relation, was_missed, expected) in [
             (51, EarlierTurn, false, Never),
             (51, Other, false, Never),
-            (51, Opening, false, Later),
+            (99, Opening, false, Now),
             (99, EarlierTurn, true, Later),
             (10, EarlierTurn, false, Later),
             (50, Other, false, Later),

@@ -572,14 +572,12 @@ mod tests {
         assert!(tokens > 395_000, "{tokens}");
         assert_eq!(render_time, RenderTime::Never);
         let other = "o".repeat(20_000);
-        for (texts, expected) in [
-            (&[&*system, &other][..], RenderTime::Now),
-            (&[&*system, "Hi.", "Hello.", "Why?"][..], RenderTime::Later),
+        for texts in [
+            &[&*system, &other][..],
+            &[&*system, "Hi.", "Hello.", "Why?"],
         ] {
-            assert_eq!(
-                recall(&memory, texts).map(|(_, render_time)| render_time),
-                Some(expected)
-            );
+            let (_, render_time) = recall(&memory, texts).unwrap();
+            assert_eq!(render_time, RenderTime::Now);
         }
     }
 

@@ -40,11 +40,11 @@ impl Chooser<'_> {
             // distinguish them. The scheduler's last turn may belong to another branch, so use it
             // only if it could be a turn that the caller missed: longer than the caller's last
             // turn, and no longer than this request.
-            Some(Hint::Sent(_, sent)) if request.known_tokens > 0 => {
+            Some(Hint::Sent(_, sent)) => {
                 let is_between = sent < turn.tokens && turn.tokens <= request.tokens;
                 [request.hint, if is_between { own } else { None }]
             }
-            Some(Hint::SentOnly(..)) if request.known_tokens > 0 => [request.hint, None],
+            Some(Hint::SentOnly(..)) => [request.hint, None],
             // Prefer the scheduler's own hint, because the scheduler sees the turns from all router
             // replicas.
             _ => [own, None],

@@ -81,6 +81,24 @@ fn last_turn_at_another_engine_counts_only_if_the_caller_can_have_missed_it() {
     }
 }
 
+/// Regression test: plain prompts with a long system prompt have one conversation key. Without a
+/// match, each followed the last request with that key instead of its own previous turn.
+#[test]
+fn callers_hint_counts_without_a_match_too() {
+    let engine = EngineId(0);
+    for hint in [Hint::Sent(engine, 60_001), Hint::SentOnly(engine, 60_001)] {
+        for other_tokens in [50_000, 75_000] {
+            let request = turn(71_000, 0).with_known_tokens(0).with_hint(hint);
+            let assignment = after_turn(other_tokens, 1).assign(request, &cached(&[0, 0]));
+            assert_eq!(
+                assignment.plan.first().engine,
+                engine,
+                "{hint:?}, {other_tokens}"
+            );
+        }
+    }
+}
+
 #[test]
 fn new_question_about_a_document_is_work_at_the_engine_of_the_last_one() {
     let question = turn(43_000, 0).with_hint(Hint::SentOnly(EngineId(0), KNOWN));
