@@ -42,16 +42,22 @@ class Site:
         kubernetes.add_namespace(NAMESPACE)
         (image,) = release_files.glob(f"kvindex-*-image-{release.ARCH}.tar")
         kubernetes.import_image(image)
-        version = image.name.removeprefix("kvindex-").partition("-image-")[0]
-        engines = (ROOT / "testing/e2e/manifests/engines.yaml").read_text()
-        engines = yaml.safe_load(engines.replace("IMAGE", f"kvindex:{version}"))
-        engines["metadata"]["namespace"] = NAMESPACE
-        engines["spec"]["replicas"] = ENGINES
-        kubernetes.apply(engines)
+        self.version = image.name.removeprefix("kvindex-").partition("-image-")[0]
+        self.add_engines("llama", "simulated")
         self.istio = Istio(kubernetes)
         self.gateway = self.istio.add_gateway(GATEWAY, gateway_namespace)
         self.folder = processes.folder()
         (self.folder / "deploy").symlink_to(ROOT / "deploy")
+
+    def add_engines(self, name, model):
+        """Creates the Deployment `vllm-NAME`, whose pods have the label `app: vllm-NAME`."""
+        text = (ROOT / "testing/e2e/manifests/engines.yaml").read_text()
+        text = text.replace("IMAGE", f"kvindex:{self.version}")
+        text = text.replace("vllm-llama", f"vllm-{name}")
+        engines = yaml.safe_load(text.replace("--model=simulated", f"--model={model}"))
+        engines["metadata"] = {"name": f"vllm-{name}", "namespace": NAMESPACE}
+        engines["spec"]["replicas"] = ENGINES
+        self.kubernetes.apply(engines)
 
     def shell(self, script, **options):
         """Runs commands of the documentation, with this site's values in place of the placeholders."""
@@ -97,14 +103,17 @@ class Site:
             if has_condition(pod, "Ready")
         ]
 
-    def wait_for_pickers(self):
+    def picks(self):
+        series = "kvindex_picker_responses_total"
+        return sum(web.metric(each, series) for each in self.pickers())
+
+    def wait_for_pickers(self, count=2):
         def know_the_engines():
             series = "kvindex_picker_indexed_endpoints"
-            return [web.metric(each, series) for each in self.pickers()] == [
-                ENGINES
-            ] * 2
+            known = [web.metric(each, series) for each in self.pickers()]
+            return known == [ENGINES] * count
 
-        until("two pickers know all engines", know_the_engines, PATIENCE)
+        until(f"{count} pickers know their engines", know_the_engines, PATIENCE)
 
     def status(self, headers=None, **fields):
         """Sends a new prompt through the gateway, and returns the status when the response has ended."""
@@ -112,6 +121,12 @@ class Site:
         with self.gateway.send(chat, headers=headers) as response:
             response.read()
         return response.status
+
+    def cached_tokens(self, chat, headers):
+        with self.gateway.send(chat, headers=headers) as response:
+            text = response.read()
+        assert response.status == 200, text
+        return json.loads(text)["usage"]["prompt_tokens_details"]["cached_tokens"]
 
     def wait_for_status(self, status):
         """istiod needs a moment to configure the gateway."""
@@ -204,7 +219,7 @@ def test_the_guide_gives_a_hit_and_restarts_lose_no_request(
     assert_step_5_makes_a_job_sheddable(site)
     for deployment, selector in (
         ("kvindex-picker", PICKERS),
-        ("engines", "app=vllm-llama"),
+        ("vllm-llama", "app=vllm-llama"),
     ):
         with site.requests_flowing() as statuses:
             site.restart(deployment, selector)
@@ -272,38 +287,69 @@ def assert_recording_is_current(without_filter, with_filter, write):
     assert with_filter == without_filter | {"picker": patched}
 
 
+def test_a_second_model_behind_the_same_gateway_gets_hits(release_files):
+    site = Site(release_files, NAMESPACE)
+    site.install()
+    site.wait_for_status(200)
+    site.add_engines("qwen", "qwen")
+    (fragment,) = pages.code_blocks(pages.section(GUIDE, "A second model"), "yaml")
+    (host,) = yaml.safe_load(fragment)["picker"]["route"]["hostnames"]
+    # One node, because this machine has neither the volumes nor the CPU for three more.
+    site.shell(
+        f"helm install kvindex-qwen deploy/helm/kvindex -n {NAMESPACE} --wait --set image.repository=kvindex"
+        " -f picker.yaml -f - --set replicaCount=1,cluster.enabled=false,persistence.enabled=false,picker.replicaCount=1"
+        " --set resources.requests.cpu=10m,picker.resources.requests.cpu=10m",
+        input=fragment,
+    )
+    site.wait_for_pickers(3)
+    for model, headers in ("qwen", {"host": host}), ("simulated", {}):
+        until(
+            f"{model} is served",
+            lambda model=model, headers=headers: (
+                site.status(headers, model=model) == 200
+            ),
+            PATIENCE,
+        )
+        for chat in (new_chat(model=model) for _ in range(6)):
+            assert site.cached_tokens(chat, headers) < 32
+            assert site.cached_tokens(chat, headers) >= 3000
+
+
 @pytest.mark.needs(llm_d.SOURCES)
-def test_the_pickers_take_over_the_pool_of_llm_ds_chart(release_files):
+def test_the_pickers_take_over_from_llm_d_and_its_chart_can_still_be_upgraded(
+    release_files, record
+):
     site = Site(release_files, "edge")
     values = {
         "provider": {"name": "istio"},
         "httpRoute": {"create": True, "inferenceGatewayNamespace": "edge"},
         "router": {
             "modelServers": {"matchLabels": {"app": "vllm-llama"}},
-            # The rig has no image of llm-d's picker, so its pod stays unscheduled.
+            # The rig has no image of llm-d's picker, so its pod stays unscheduled, and the gateway routes without it.
             "epp": {"resources": {"requests": {"cpu": "1000"}}},
         },
     }
-    site.shell(
-        f"helm install llama {llm_d.gateway_chart()} -n {NAMESPACE} -f -",
-        input=json.dumps(values),
-    )
+    llm_d_release = f"llama {llm_d.gateway_chart()} -n {NAMESPACE} -f -"
+    site.shell(f"helm install {llm_d_release}", input=json.dumps(values))
     small = "requests: {cpu: 100m, memory: 256Mi}"
     site.shell(
         f"helm install kvindex deploy/helm/kvindex -n {NAMESPACE} --set image.repository=kvindex -f -",
         input=f"{{resources: {{{small}}}, picker: {{resources: {{{small}}}}}}}",
     )
-    for script in commands("docs/router/other-stacks.md", "llm-d and KServe"):
-        site.shell(script.replace("POOL", "llama").replace("GATEWAY_NAMESPACE", "edge"))
-    site.wait_for_pickers()
-
-    def route_uses_our_pickers():
-        found = site.gateway.configuration()
-        return found and "kvindex-picker" in found["picker"]["name"] and found
-
-    configuration = until(
-        "the route uses kvindex's pickers", route_uses_our_pickers, PATIENCE
-    )
-    assert '"failure_mode_allow": false' in json.dumps(configuration["routes"])
     site.wait_for_status(200)
+
+    recipe = pages.section("docs/router/other-stacks.md", "llm-d and KServe")
+    (site.folder / "picker.yaml").write_text(pages.code_blocks(recipe, "yaml")[0])
+    with site.requests_flowing() as statuses:
+        site.shell(pages.code_blocks(recipe, "sh")[0])
+        site.wait_for_pickers()
+        until("the pickers route", lambda: site.picks() > 0, PATIENCE)
+    record(f"{len(statuses)} requests succeeded while the pickers took over")
     site.assert_cache_hit()
+
+    site.shell(f"helm upgrade {llm_d_release}", input=json.dumps(values))
+    site.assert_cache_hit()
+
+    site.upgrade("picker.enabled=false")
+    until("the pickers are gone", lambda: not site.pickers(), PATIENCE)
+    site.wait_for_status(200)
