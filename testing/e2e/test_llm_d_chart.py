@@ -234,7 +234,7 @@ def test_the_guide_gives_a_hit_and_shows_the_plugin(site, record):
     record(f"{first}, then {second}")
     assert first["cached"] < 48
     assert second["cached"] >= second["prompt"] - 16
-    assert "kvindex has answered; using its matches" in site.shell(logs)
+    assert "Using the matches of kvindex" in site.shell(logs)
     workers = site.shell(blocks("3. Install kvindex", "sh")[0].splitlines()[-1])
     assert workers.count(" live") == len(site.engines), workers
 

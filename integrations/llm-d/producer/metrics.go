@@ -86,7 +86,7 @@ func (r *results) record(err error) {
 	r.counter.WithLabelValues(string(outcome)).Inc()
 	if outcome == matched {
 		if !r.hasLoggedSuccess.Swap(true) {
-			r.logger.Info("kvindex has answered; using its matches")
+			r.logger.Info("Using the matches of kvindex")
 		}
 		return
 	}

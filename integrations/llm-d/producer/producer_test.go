@@ -200,7 +200,7 @@ func TestTheLogHasEachProblemOnceAMinuteAndItsEnd(t *testing.T) {
 		results.record(problem{unknownModel, "no such model"})
 		results.record(status.Error(codes.Unavailable, "no node"))
 	}
-	want := []string{"has answered", "no such model", "no node", "has answered"}
+	want := []string{"Using the matches", "no such model", "no node", "Using the matches"}
 	require.Len(t, lines, len(want))
 	for i, text := range want {
 		assert.Contains(t, lines[i], text)
