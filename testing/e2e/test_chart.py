@@ -524,11 +524,17 @@ def test_without_istio_the_pickers_port_declares_http2():
 
 def test_the_guides_second_model_gets_a_route_of_its_own():
     step = pages.section("docs/router/kubernetes-gateway.md", "A second model")
-    values = yaml.safe_load(pages.code_blocks(step, "yaml")[0])
-    rendered = chart.template(*chart.examples()["picker"], values=values).stdout
-    name = values["picker"]["inferencePool"]["name"]
-    route = chart.objects(rendered)["HTTPRoute", name]["spec"]
-    assert route["hostnames"] == values["picker"]["route"]["hostnames"]
-    assert route["rules"][0]["matches"] == [
-        {"path": {"type": "PathPrefix", "value": "/v1"}}
-    ]
+    by_host, by_header = map(yaml.safe_load, pages.code_blocks(step, "yaml"))
+
+    def route_for(values, name):
+        rendered = chart.template(*chart.examples()["picker"], values=values).stdout
+        return chart.objects(rendered)["HTTPRoute", name]["spec"]
+
+    route = route_for(by_host, by_host["picker"]["inferencePool"]["name"])
+    assert route["hostnames"] == by_host["picker"]["route"]["hostnames"]
+    (default,) = route["rules"][0]["matches"]
+    assert default == {"path": {"type": "PathPrefix", "value": "/v1"}}
+
+    (match,) = route_for(by_header, "llama")["rules"][0]["matches"]
+    assert [match] == by_header["picker"]["route"]["matches"]
+    assert match["path"] == default["path"]

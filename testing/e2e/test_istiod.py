@@ -292,7 +292,7 @@ def test_a_second_model_behind_the_same_gateway_gets_hits(release_files):
     site.install()
     site.wait_for_status(200)
     site.add_engines("qwen", "qwen")
-    (fragment,) = pages.code_blocks(pages.section(GUIDE, "A second model"), "yaml")
+    fragment = pages.code_blocks(pages.section(GUIDE, "A second model"), "yaml")[0]
     (host,) = yaml.safe_load(fragment)["picker"]["route"]["hostnames"]
     # One node, because this machine has neither the volumes nor the CPU for three more.
     site.shell(

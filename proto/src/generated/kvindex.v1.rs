@@ -3141,8 +3141,7 @@ pub struct ScheduleRequest {
         schema(value_type = crate::hex64::Hex64)
     )]
     pub scope: u64,
-    /// Where the caller has sent the conversation before. Counts only for the part that the index cannot answer for. If
-    /// that is the whole prompt, the scheduler's own memory of the conversation outranks it.
+    /// Where the caller has sent the conversation before. Counts only for the part that the index cannot answer for.
     #[prost(message, optional, tag = "14")]
     pub previous: ::core::option::Option<PreviousTurn>,
     /// Why the caller has no tokens or hashes, as in `RoutedRequest`; otherwise empty.
