@@ -191,7 +191,7 @@ def test_pages_name_only_existing_settings_and_metrics():
     plugin = "".join(
         path.read_text() for path in (ROOT / "integrations/llm-d").rglob("*.go")
     )
-    known += "".join(f"{it}`" for it in re.findall(r'Name: +"(\w+)"', plugin))
+    known += "".join(f"`{it}`" for it in re.findall(r'Name: +"(\w+)"', plugin))
     known += "".join(f"`tls.{it}`" for it in re.findall(r'json:"(\w+)"', plugin))
     name = r"`(?:(?:server|limits|cluster|ingest|discovery|compat|access|tls)\.|kvindex_)\w*[a-z0-9](?=[` {])"
     for page in [*PAGES, "../README.md", "../SECURITY.md", "../deploy/README.md"]:
