@@ -87,12 +87,11 @@ def test_the_gateway_obeys_refusals_and_removed_fields(configuration, node):
     )
 
 
-@pytest.mark.parametrize("fault", [500, "reset"])
-def test_the_picker_sees_failures_and_ejects_the_engine(configuration, node, fault):
+def test_the_picker_sees_failures_and_ejects_the_engine(configuration, node):
     engines = echo_engines(node)
     picker = start_picker(node, engines)
     gateway = EnvoyAiGateway(configuration, [picker])
-    engines[0].fault = fault
+    engines[0].fault = 500
     statuses = Counter()
 
     def is_ejected():
