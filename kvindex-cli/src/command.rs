@@ -5,7 +5,7 @@ use clap::{Parser, Subcommand};
 use crate::output::Output;
 use crate::{
     ask, bench, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool,
-    prefixes, record, replay, router, serve, token, top, watch, workers,
+    prefixes, record, replay, router, serve, token, watch, workers,
 };
 
 /// A replicated index of the KV caches of LLM engines, and a cache-aware router on top
@@ -73,8 +73,6 @@ pub(crate) enum Command {
     /// Each node counts the queries that it answered in about the last minute, except those from
     /// `kvindex match`.
     Prefixes(prefixes::PrefixesArgs),
-    /// Monitor traffic, engines and the index live
-    Top(Box<top::TopArgs>),
     /// List registered workers and their event streams
     ///
     /// The "hash check" column compares an engine's block hashes with the worker's optional

@@ -25,7 +25,7 @@ const SECTIONS: [(&str, &[&str]); 5] = [
     ("Run", &["serve", "router", "picker", "demo", "bench"]),
     (
         "Query",
-        &["match", "explain", "prefixes", "hits", "top", "watch"],
+        &["match", "explain", "prefixes", "hits", "watch"],
     ),
     (
         "Workers",
@@ -61,7 +61,7 @@ const COMMON_ROUTER_FLAGS: [&str; 8] = [
 ];
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 43] = [
+const EXAMPLES: [(&[&str], &str); 42] = [
     (
         &["bench"],
         "kvindex bench 10.0.0.7:8000 10.0.0.8:8000\n  \
@@ -97,10 +97,6 @@ const EXAMPLES: [(&[&str], &str); 43] = [
     (
         &["hits"],
         "kvindex hits\n  kvindex hits --model llama --last 24h --output json",
-    ),
-    (
-        &["top"],
-        "kvindex top --sort lag\n  kvindex top --once --filter suspect",
     ),
     (&["picker"], "kvindex picker try"),
     (&["picker", "try"], "kvindex picker try"),

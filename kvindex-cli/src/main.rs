@@ -39,7 +39,6 @@ mod serve;
 mod tables;
 mod tips;
 mod token;
-mod top;
 mod transfer_args;
 mod units;
 mod watch;
@@ -83,7 +82,6 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Explain(args) => explain::run(&args, output),
         Command::Hits(args) => hits::run(args, output),
         Command::Prefixes(args) => prefixes::run(&args, output),
-        Command::Top(args) => top::run(&args, output),
         Command::Workers(args) => workers::list(args, output),
         Command::Register(args) => workers::register(*args, output),
         Command::Unregister(args) => workers::unregister(&args, output),

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use ratatui::crossterm::terminal;
+use rustix::termios::tcgetwinsize;
 
 /// Fallback for an unknown terminal width.
 const DEFAULT_WIDTH: u16 = 80;
@@ -65,11 +65,7 @@ impl OutputStyle {
 
 /// Returns the terminal's width, or the value of `COLUMNS` for a pipe.
 fn stdout_width() -> u16 {
-    let from_terminal = if std::io::stdout().is_terminal() {
-        terminal::size().ok().map(|(columns, _)| columns)
-    } else {
-        None
-    };
+    let from_terminal = tcgetwinsize(std::io::stdout()).ok().map(|size| size.ws_col);
     let from_env = || std::env::var("COLUMNS").ok()?.parse().ok();
     from_terminal
         .filter(|columns| *columns > 0)

@@ -53,7 +53,7 @@ pub(crate) struct PromptArgs {
     #[arg(long, value_name = "NAME", value_parser = api_parser(),
         conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "prefix", "sequence_hashes", "engine_hashes"])]
     pub(crate) api: Option<Api>,
-    /// A hot prefix, by the hash that `kvindex prefixes` or `kvindex top` prints
+    /// A hot prefix, by the hash that `kvindex prefixes` prints
     #[arg(long, value_name = "HASH", value_parser = hashes::parse)]
     prefix: Option<u64>,
     /// Prompt as the sequence hashes of all its blocks, each 16 hexadecimal digits or decimal;

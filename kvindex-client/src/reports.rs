@@ -209,7 +209,7 @@ impl Reports {
             tracing::warn!(
                 %cause,
                 lost_so_far,
-                "some requests were reported to no node, so `kvindex top` and the status page lack them; \
+                "some requests were reported to no node, so `kvindex hits` and the status page lack them; \
                  check the nodes with `kvindex doctor`"
             );
         }

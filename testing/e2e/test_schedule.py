@@ -80,7 +80,6 @@ def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     waiting = begin(fronts.addresses[second], WAITING, "before")
     until_requests(node, 1, 1)
     assert node.metric("schedule_waiting_tokens") == LONG + WAITING
-    assert "scheduler" in node.command("top", "--once").stdout
     with fronts.send(second, COMPLETIONS, completion(100)) as short:
         assert short.headers["x-kvindex-waited-ms"] == "0"
     engine.release.set()

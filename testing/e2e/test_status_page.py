@@ -561,7 +561,6 @@ def test_pulls_are_shown_with_their_plans_and_a_source_in_cooldown(browser, node
             lambda: browser.run("return document.documentElement.scrollWidth") <= 390,
         )
         browser.set_size(1200, 900)
-        assert "sources in cooldown: engine-0" in node.command("top", "--once").stdout
         metrics = web.call(node.address, "/metrics")
     for outcome in "done", "failed":
         labels = f'tenant="default",model="llama",outcome="{outcome}"'

@@ -1,4 +1,4 @@
-//! Request statistics for the last few minutes, shown at the top of every screen: hit rate, time to
+//! Request statistics for the last few minutes, shown at the top of the status page: hit rate, time to
 //! first token (TTFT), errors and waiting requests. A node collects them for each model, along with
 //! the model's queries, and a gateway for its own requests.
 //!
@@ -9,23 +9,20 @@
 //! | `sources.rs` | whether a hit rate comes from the engines' counters or from the routers' reports |
 //! | `engine.rs` | the counts of one engine |
 //! | `times.rs` | a histogram of times |
-//! | `headline.rs` | the figures in words, for a screen |
+//! | `format.rs` | shares and times as text |
 //!
 //! Nothing here reads a clock, and nothing is estimated: a figure without a measurement is absent,
 //! not 0. See docs/decisions/0073-the-last-minutes.md.
 
 mod engine;
-mod headline;
+mod format;
 mod log;
 mod sources;
 mod steps;
 mod times;
 
 pub use engine::{EngineLog, EngineSums};
-pub use headline::{
-    Headline, MIN_ERROR_SCALE, MIN_WAITING_SCALE, NOT_MEASURED, has_only_queries, headlines,
-    query_headlines, share_text, time_text, whole_percent,
-};
+pub use format::{NOT_MEASURED, share_text, time_text, whole_percent};
 pub use log::{TokenSums, TrafficLog, TrafficSum, sum_of_known};
 pub use sources::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, SourceComparison};
 pub use steps::{MAX_MINUTES, STEP_MS, StepRing, TimeStep, Window};

@@ -22,7 +22,7 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "CASE")]
     recording: Option<PathBuf>,
     /// Keep the node and the engines running until Ctrl-C, with simulated requests, to try the
-    /// status page, `kvindex top` and `kvindex explain`
+    /// status page, `kvindex hits` and `kvindex explain`
     #[arg(long)]
     stay: bool,
     /// Address of the node [default: with --stay, 127.0.0.1:9590 if that is free; otherwise a free

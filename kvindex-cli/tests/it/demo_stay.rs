@@ -4,7 +4,7 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::{Process, Signal, command_without_settings};
 
 use crate::demo_cases::case;
-use crate::node::kvindex;
+use crate::node::{kvindex, unwrapped};
 
 #[test]
 fn printed_commands_work_until_ctrl_c() {
@@ -21,20 +21,13 @@ fn printed_commands_work_until_ctrl_c() {
         .filter(|line| line.contains(" --server "))
         .collect();
     assert_eq!(pasted.len(), 4, "{printed:?}");
-    let top = format!("{} --once --interval 0.2s", pasted[0]);
-    wait::until_blocking("top shows all four figures", || {
+    wait::until_blocking("hits shows the engines' hit rate", || {
         let output = command_without_settings("sh")
-            .args(["-c", top.as_str()])
+            .args(["-c", pasted[0].as_str()])
             .output()
             .unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
-        let notes = [
-            "by the engines' counters",
-            "median; p95",
-            "0 of ",
-            "now; the peak was",
-        ];
-        wait::satisfies(text, |text| notes.iter().all(|note| text.contains(note)))
+        let text = unwrapped(&String::from_utf8(output.stdout).unwrap());
+        wait::satisfies(text, |text| text.contains("by the engines' own counters"))
     });
     for line in &pasted[1..] {
         let output = command_without_settings("sh")

@@ -6,7 +6,7 @@ use kvindex_testkit_node::Finished;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 26] = [
+const COMMANDS: [&str; 25] = [
     "prefixes",
     "record",
     "bench",
@@ -15,7 +15,6 @@ const COMMANDS: [&str; 26] = [
     "match",
     "explain",
     "hits",
-    "top",
     "workers",
     "register",
     "unregister",
@@ -134,7 +133,7 @@ fn manual_pages_name_every_command() {
             "{command}: {own}"
         );
     }
-    assert!(page("kvindex-top").contains("\\-\\-interval"));
+    assert!(page("kvindex-hits").contains("\\-\\-last"));
     assert!(page("kvindex-cluster-transfer").contains("\\-\\-to"));
     let Finished { code, out, .. } = run(&["man"]);
     assert_eq!((code, out.as_str()), (0, first.as_str()));

@@ -41,12 +41,11 @@ fn every_command_that_needs_a_node_exits_with_3_and_the_same_hint() {
     let pool = "[[pools]]\nid = 'p'\nmodel = 'm'\nmasters = ['http://127.0.0.1:1']\nblock_size = 16\n\
                 keys = { form = 'vllm', model = 'M' }\nhash_profile = { algorithm = 'sha256' }\n";
     std::fs::write(&config, pool).unwrap();
-    let cases: [(&str, &[&str]); 19] = [
+    let cases: [(&str, &[&str]); 18] = [
         ("prefixes", &[]),
         ("match", &["--tokens", "1"]),
         ("explain", &["--tokens", "1"]),
         ("hits", &[]),
-        ("top", &["--once"]),
         ("watch", &[]),
         ("workers", &[]),
         ("register", &["127.0.0.1:1"]),

@@ -1,8 +1,7 @@
-//! Tests of looking into an index that another router queries: `prefixes`, the hashes that commands
-//! print, and `top`.
+//! Tests of looking into an index that another router queries: `prefixes`, and the hashes that
+//! commands print.
 
 use kvindex_testkit::http::Request;
-use kvindex_testkit::wait;
 use kvindex_testkit_node::{Finished, ServerProcess};
 use serde_json::json;
 
@@ -79,27 +78,14 @@ fn explain_resolves_a_printed_hash_or_says_that_it_cannot() {
 }
 
 #[test]
-fn top_begins_with_queries_if_no_router_reports_requests() {
+fn traffic_counts_the_queries_of_routers_but_not_those_of_commands() {
     let node = queried();
-    // A person's query is not counted.
     matched_hash(&node, 1);
-    let out = wait::until_blocking("top has the figures", || {
-        let out = node.ok(&["top", "--once", "--interval", "0.2s"]);
-        Some(unwrapped(&out)).filter(|out| out.contains("queries 4 "))
-    });
+    let traffic = Request::get(&format!("{}/v1/traffic", node.url)).send_blocking().json();
+    let summary = &traffic["total"]["summary"];
+    assert_eq!(summary["queries"], 4, "{summary}");
     // The best matches have 128 of 160 tokens.
-    for figure in [
-        "query latency",
-        "matched share 80 %",
-        "live event streams 2 of 2",
-    ] {
-        assert!(out.contains(figure), "{figure}: {out}");
-    }
-    assert!(!out.contains("time to first token"), "{out}");
-    assert!(
-        out.find("event streams: ").unwrap() < out.find("mean TTFT").unwrap(),
-        "{out}"
-    );
+    assert_eq!(summary["matched_share"], 0.8, "{summary}");
 }
 
 #[test]

@@ -277,7 +277,6 @@ fn harmful_characters_in_names_are_escaped() {
         &["explain", "--model", "llama", "--tokens", "1"],
         &["explain", "--model", "llama", "--tokens", "1", "--table"],
         &["match", "--model", "llama", "--tokens", "1"],
-        &["top", "--once", "--interval", "0.2s"],
     ] {
         let out = node.ok(command);
         assert!(

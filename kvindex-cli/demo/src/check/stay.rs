@@ -78,7 +78,7 @@ impl SampleCommands {
         };
         let server = &self.server;
         let mut commands = Vec::from(
-            ["top", "workers"].map(|command| format!("{program} {command} --server {server}")),
+            ["hits", "workers"].map(|command| format!("{program} {command} --server {server}")),
         );
         if let Some(path) = &self.tokens {
             let mut prompt = format!(

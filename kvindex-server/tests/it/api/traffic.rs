@@ -226,51 +226,6 @@ async fn every_node_shows_the_requests_of_all_and_names_a_missing_one() {
     expect(cluster.node_ref(0), json!([2, 2, [stopped]])).await;
 }
 
-#[test]
-fn status_page_has_the_words_and_scales_of_top() {
-    let script = include_str!("../../../src/ui/figures.js");
-    let errors = kvindex_traffic::MIN_ERROR_SCALE;
-    let waiting = kvindex_traffic::MIN_WAITING_SCALE;
-    assert!(script.contains(&format!("MIN_ERROR_SCALE = {errors};")));
-    assert!(script.contains(&format!("MIN_WAITING_SCALE = {waiting};")));
-    let without_measurements = v1::TrafficFigures {
-        requests: 1,
-        ..v1::TrafficFigures::default()
-    };
-    let with_measurements = v1::TrafficFigures {
-        ttft_requests: 1,
-        ttft_p95_ms: Some(1.0),
-        error_rate: Some(0.0),
-        invalid_requests: 1,
-        cancelled_requests: 1,
-        waiting: Some(1),
-        ..without_measurements
-    };
-    for (origin, summary) in [
-        (v1::HitRateOrigin::Unspecified, None),
-        (v1::HitRateOrigin::Unspecified, Some(without_measurements)),
-        (v1::HitRateOrigin::Engines, Some(with_measurements)),
-        (v1::HitRateOrigin::Responses, Some(with_measurements)),
-        (v1::HitRateOrigin::Mixed, Some(with_measurements)),
-    ] {
-        let series = v1::TrafficSeries {
-            summary,
-            hit_rate_origin: origin.into(),
-            ..v1::TrafficSeries::default()
-        };
-        for headline in kvindex_traffic::headlines(&series) {
-            for words in headline
-                .note
-                .split(|letter: char| letter == ';' || letter.is_ascii_digit())
-            {
-                // The script has its own rule for plurals.
-                let words = words.trim().trim_end_matches('s');
-                assert!(script.contains(words), "{words}");
-            }
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_result_counts_once_if_its_model_became_known_in_between() {
     let mut node = TestNode::start().await;
