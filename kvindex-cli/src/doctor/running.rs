@@ -29,8 +29,6 @@ const MAX_PROBE_BYTES: usize = 1 << 20;
 
 /// The `cause` of the `Hits` finding for conversations that do not fit in the engines' caches.
 const EVICTED_CAUSE: &str = "evicted";
-/// The cause of the finding that engines store other prompts than routers query.
-const MISMATCH_CAUSE: &str = "prompt_mismatch";
 
 /// The `cause` of the `Hits` finding for blocks whose parent the index lacks. It is skipped,
 /// because the same problem is already reported for the workers.
@@ -281,9 +279,9 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
             let message = format!("{subject}: {}", hits.headline);
             findings.push(Finding::ok("hit rate", message));
         }
-        let is_doubt = |found: &v1::HitFinding| found.alarm || found.cause == MISMATCH_CAUSE;
+        let has_alarm = hits.findings.iter().any(|found| found.alarm);
         let are_all_stored = hits.not_checked.is_empty() && hits.missing_prompts.is_empty();
-        if hits.checks > 0 && are_all_stored && !hits.findings.iter().any(is_doubt) {
+        if hits.checks > 0 && are_all_stored && !has_alarm {
             findings.push(Finding::ok(
                 "hit rate",
                 format!("{subject}: engines store the prompts that routers ask about"),

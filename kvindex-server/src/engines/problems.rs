@@ -94,9 +94,9 @@ fn missing_flags(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec
                 continue;
             }
             EngineFlag::KvEvents if pushes_events => continue,
-            // These two flags raise an alarm only for a worker that expects events. An embedding
-            // engine, for example, has no prefix cache.
-            EngineFlag::PrefixCaching => !worker.lacks_events(),
+            // An encoder has neither events nor a prefix cache, and cannot get one.
+            EngineFlag::PrefixCaching if worker.lacks_events() => continue,
+            EngineFlag::PrefixCaching => true,
             EngineFlag::KvEvents => has_written_streams,
             EngineFlag::PageSize
             | EngineFlag::Load

@@ -27,9 +27,6 @@ const MIN_SHORT_SHARE: f64 = 0.3;
 /// alerts use the same values.
 const MIN_FAILED_CHECKS: f64 = 5.0;
 const MIN_STALE_SHARE: f64 = 0.01;
-/// Minimum difference between the share that queries match and the share that engines reuse, for
-/// requests to count as missing their best match. Balancing the load costs less.
-const MIN_UNUSED_MATCH_SHARE: f64 = 0.2;
 /// Below this hit rate, a report without a cause names the next step.
 const LOW_HIT_RATE: f64 = 0.5;
 /// The text mentions estimates only if they cover at least this share of the tokens. Hits are
@@ -229,11 +226,6 @@ fn recomputed_share(counts: &HitCounts) -> Option<f64> {
     ratio(computed.recomputed, computed.all).filter(|_| computed.blocks >= MIN_COMPUTED_BLOCKS)
 }
 
-/// Returns the share of the computed tokens that another engine had cached, if it is a cause.
-pub(super) fn large_recomputed_share(counts: &HitCounts) -> Option<f64> {
-    recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE)
-}
-
 /// Returns the causes of lost hits, alarms first.
 #[must_use]
 pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
@@ -310,15 +302,9 @@ fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
     if counts.hit_rate().is_some() || counts.running_tokens >= 1.0 {
         return None;
     }
-    let share = large_recomputed_share(counts)?;
+    let share = recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE)?;
     let matched = counts.cached_share();
-    let reused = counts.engines.hit_rate();
-    // Without counters, assume that the engines computed what was not matched, and this share too.
-    let unused_match = reused.map_or(
-        share * (1.0 - matched) / (1.0 - share).max(0.01),
-        |reused| matched - reused,
-    );
-    let queries = match reused {
+    let queries = match counts.engines.hit_rate() {
         Some(reused) => format!(
             "Routers query this model and match {}; the engines reuse {}.",
             percent(matched),
@@ -332,20 +318,14 @@ fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
             "Send the requests through `kvindex router` or a gateway with `kvindex picker`, or let your own router \
              follow the matches of kvindex.",
         )
-    } else if unused_match.min(matched) >= MIN_UNUSED_MATCH_SHARE {
-        (
-            queries,
-            "So requests do not reach their best match. Either the engines' event endpoints are swapped, or the router \
-             ignores the answers, or it does not send the rank in the header x-data-parallel-rank. Send a new prompt to \
-             one engine, and see which worker `kvindex match --request FILE` names. If some engines only decode, \
-             register them with --role decode.",
-        )
     } else {
         (
             queries,
             "A few moves are the price of an even load, and requests that arrive together cannot match each other. If \
-             prompt_mismatch is reported too, correct that first. If some engines only decode, register them with \
-             --role decode, because they receive their blocks. Otherwise give matches more weight.",
+             there are many, the router may give matches too little weight, get the answers too late, ask about another \
+             prompt than the engine sees, or omit the header x-data-parallel-rank. Or the engines' event endpoints are \
+             swapped, or engines that only decode lack --role decode. Send a new prompt to one engine, and see which \
+             worker `kvindex match --request FILE` names.",
         )
     };
     Some(HitFinding {

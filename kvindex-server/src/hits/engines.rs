@@ -325,7 +325,7 @@ impl KnownEngines {
     }
 
     /// Returns the evidence for the self-check. O(addresses).
-    pub(super) fn evidence(&self, has_detours: bool, now_ms: u64) -> EngineEvidence {
+    pub(super) fn evidence(&self, now_ms: u64) -> EngineEvidence {
         let recent = self.recent_scrapes(now_ms);
         let stalled = recent.filter(|scrape| scrape.stall.is_stalled());
         let mut stalled: Vec<_> = stalled.map(|scrape| scrape.worker.clone()).collect();
@@ -334,8 +334,6 @@ impl KnownEngines {
         EngineEvidence {
             work: self.work.clone(),
             has_counters: self.recent_scrapes(now_ms).next().is_some(),
-            caches: self.streams.all,
-            has_detours,
             queued_since_ms: self.queued_since_ms(now_ms),
             stalled,
             lacks_events: self.all_lack_events(),

@@ -12,7 +12,7 @@ use kvindex_core::internal::{HeldPrefix, StreamRef, least_match_of_prefix};
 use kvindex_core::{DpRank, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_ingest::TrustState;
 use kvindex_proto::v1::RequestState;
-use kvindex_traffic::{MAX_MINUTES, TimeStep, Window};
+use kvindex_traffic::{TimeStep, Window};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use strum::VariantArray;
 
-use super::advice::large_recomputed_share;
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
 use super::engines::{
@@ -391,12 +390,9 @@ impl ModelHits {
     /// Records the states of the streams, and returns what this node has seen of the engines, for
     /// the self-check.
     pub(crate) fn evidence(&self, streams: StreamCounts, now_ms: u64) -> EngineEvidence {
-        let recent = self
-            .timeline(u64::from(MAX_MINUTES) * 60_000, now_ms)
-            .total();
         let engines = &mut self.state.lock().engines;
         engines.record_streams(streams, now_ms);
-        engines.evidence(large_recomputed_share(&recent).is_some(), now_ms)
+        engines.evidence(now_ms)
     }
 
     /// Returns whether the engine at an address has had blocks to announce.

@@ -730,6 +730,16 @@ fn words_ignore_what_templates_ignore() {
 }
 
 #[test]
+fn name_of_a_function_counts_but_not_that_of_a_message() {
+    let request = |author: &str, function: &str| {
+        let call = json!({"function": {"name": function, "arguments": "{}"}});
+        json!({"messages": [{"role": "assistant", "name": author, "tool_calls": [call]}]})
+    };
+    let found = prompts(&[request("a", "read"), request("b", "read"), request("a", "write")]);
+    assert!(found[0] == found[1] && found[0] != found[2]);
+}
+
+#[test]
 fn shared_text_below_a_block_is_rounding() {
     let rng = &mut Rng::with_seed(kvindex_testkit::seed());
     let system = message("system", &text(rng, 240));

@@ -305,7 +305,7 @@ impl Report {
         let text = format!(
             "This report cannot tell why {} of the computed {unit} repeat earlier text at another \
              place. Overlapping documents are one explanation, and a client's edit is another. \
-             The largest repeat has {} {unit}; compare {}{difference}.",
+             If the log mixes several agents, run the report for each. The largest repeat has {} {unit}; compare {}{difference}.",
             self.account.share(self.account.unexplained_tokens),
             example.tokens,
             example.places,

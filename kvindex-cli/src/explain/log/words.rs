@@ -173,6 +173,10 @@ fn add_content(value: &Json, words: &mut Words) {
 fn add_fields(object: &Json, words: &mut Words) {
     let mut fields: Vec<_> = object.fields().collect();
     fields.retain(|(name, _)| !UNPRINTED_FIELDS.contains(name));
+    // Templates print a function's name, but not that of a message's author.
+    if object.field("role").is_some() {
+        fields.retain(|(name, _)| *name != "name");
+    }
     fields.sort_by_key(|(name, _)| match *name {
         "role" | "name" => (0, *name),
         "reasoning" | "reasoning_content" => (1, *name),

@@ -8,9 +8,7 @@
 //! missing prompts       further evidence                        verdict
 //! 90 %                  engines store other blocks, or reports  alarm
 //! 10 % in two periods   reports say that they were served       alarm
-//! 10 % in two periods   requests miss a cache at another        warning that names both causes
-//!                       engine, or there is only one cache
-//! any                   none                                    only the count
+//! any                   none                                    the count, and the possible causes
 //! ```
 
 use kvindex_traffic::{TimeStep, Window};
@@ -25,14 +23,15 @@ const MIN_STEPS: usize = 6;
 const MIN_SAMPLES: u32 = 30;
 /// Share of missing prompts from which one period is enough for the alarm.
 const ALARM_SHARE: f64 = 0.9;
-/// Share from which two periods in a row count. There is no warning while this share of the streams
-/// has trouble, because that alone could cause it.
+/// Share from which two periods in a row count. Missing prompts are not counted while this share of
+/// the streams has trouble, because that alone could cause them.
 const LASTING_SHARE: f64 = 0.1;
 /// Share of streams with trouble from which there is no alarm either. Fewer do not get nearly all
 /// requests from a router that balances the load.
 const WIDE_TROUBLE_SHARE: f64 = 0.5;
 
-const OTHER_CAUSE: &str = "Either these requests were refused, cancelled or served elsewhere, or";
+const OTHER_CAUSES: &str = "Either these requests were refused, cancelled or served elsewhere, or they went to an \
+    engine that is not registered, or the queries have another model's name, or";
 const REMEDY: &str = "Compare the router's query with the engine's prompt: tokenizer and first token (BOS), chat \
     template and tools, adapter (lora_name), cache salt and images. `kvindex explain --request FILE` shows what an \
     engine makes of a request. If a request that was just served does not match there, the command says why.";
@@ -75,7 +74,7 @@ pub(super) fn judge(
     if let Some(served) = Period::latest(&complete, routers, engines, |sums| sums.mismatched)
         && (served.is_lasting || served.share() >= ALARM_SHARE)
     {
-        return served.finding(true, "Reports say that engines served them. So");
+        return served.alarm("Reports say that engines served them. So");
     }
 
     let last_trouble = |is_large: fn(f64) -> bool| {
@@ -95,7 +94,7 @@ pub(super) fn judge(
         && period.share() >= ALARM_SHARE
         && period.has_other_stores()
     {
-        return period.finding(true, OTHER_CAUSE);
+        return period.alarm(OTHER_CAUSES);
     }
 
     let trouble = last_trouble(|share| share >= LASTING_SHARE);
@@ -105,9 +104,6 @@ pub(super) fn judge(
     match (period_after(trouble.map(|(step, _)| step)), trouble) {
         // Behind such a queue, only the stored prompts get a result.
         _ if queued_ms > MAX_WAIT_MS => ModelVerdict::not_checked(QUEUED),
-        (Some(period), _) if period.is_lasting && (engines.has_detours || engines.caches == 1) => {
-            period.finding(false, OTHER_CAUSE)
-        }
         (Some(period), _) => period.count(),
         (None, Some((_, work))) if work.is_recovering => ModelVerdict::not_checked(RECOVERING),
         (None, Some(_)) => ModelVerdict::not_checked(UNRELIABLE),
@@ -171,25 +167,23 @@ impl Period {
         2 * self.steps_with_stores >= self.steps_with_missing
     }
 
-    fn fact(&self) -> String {
-        let samples = self.samples();
+    /// Returns the count and its possible causes. `lead` begins the sentence about a wrong query.
+    fn message(&self, lead: &str) -> String {
+        let commonest = self.checks.positions.sorted().first();
+        let token = commonest.map_or(0, |(token, _)| *token);
         format!(
-            "No engine stored the prompts of {} of {samples} sampled queries.",
-            self.missing
+            "No engine stored the prompts of {} of {} sampled queries. {lead} the router asks about another prompt \
+             than the engine sees, from token {token} on.",
+            self.missing,
+            self.samples()
         )
     }
 
-    /// Returns a verdict with a finding. `lead` begins the sentence about a wrong query.
-    fn finding(&self, is_alarm: bool, lead: &str) -> ModelVerdict {
-        let commonest = self.checks.positions.sorted().first();
-        let token = commonest.map_or(0, |(token, _)| *token);
+    fn alarm(&self, lead: &str) -> ModelVerdict {
         let finding = HitFinding {
             cause: "prompt_mismatch",
-            is_alarm,
-            message: format!(
-                "{} {lead} the router asks about another prompt than the engine sees, from token {token} on.",
-                self.fact()
-            ),
+            is_alarm: true,
+            message: self.message(lead),
             remedy: REMEDY,
         };
         ModelVerdict {
@@ -199,13 +193,12 @@ impl Period {
     }
 
     fn count(&self) -> ModelVerdict {
-        let note = if self.checks.mismatched > 0 {
-            "Reports say that engines served some of them."
-        } else {
-            "That is normal if as many requests are refused, cancelled or served elsewhere."
-        };
+        let mut message = self.message(OTHER_CAUSES);
+        if self.checks.mismatched > 0 {
+            message += " Reports say that engines served some of them.";
+        }
         ModelVerdict {
-            missing_prompts: (self.missing > 0).then(|| format!("{} {note}", self.fact())),
+            missing_prompts: (self.missing > 0).then_some(message),
             ..ModelVerdict::default()
         }
     }

@@ -59,10 +59,6 @@ pub(crate) struct EngineEvidence {
     pub(super) work: StepRing<EngineWork>,
     /// Whether any engine that computes prompts has token counters.
     pub(super) has_counters: bool,
-    /// The number of ranks that compute prompts.
-    pub(super) caches: usize,
-    /// Whether many of the computed tokens were cached at another engine.
-    pub(super) has_detours: bool,
     /// The earliest arrival time of a request that may still wait in an engine's queue.
     pub(super) queued_since_ms: Option<u64>,
     /// The workers that compute blocks without announcing them, in order.

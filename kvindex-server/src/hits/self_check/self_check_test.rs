@@ -19,7 +19,6 @@ use crate::hits::{
 
 const QUIET: [&str; 0] = [];
 const MISMATCH_ALARM: [&str; 1] = ["prompt_mismatch alarm"];
-const MISMATCH_WARNING: [&str; 1] = ["prompt_mismatch warning"];
 const BLOCK_SIZE: u32 = 16;
 const PROMPT_BLOCKS: u64 = 20;
 
@@ -50,8 +49,6 @@ struct Load {
     engines: usize,
     /// Those of them whose streams are `live` in any case.
     sound_engines: usize,
-    /// Whether many computed tokens were cached at another engine.
-    has_detours: bool,
     /// Whether the router reports the requests that the engine has served.
     reports: bool,
 }
@@ -73,7 +70,6 @@ const HEALTHY: Load = Load {
     is_unplaced: false,
     engines: 2,
     sound_engines: 0,
-    has_detours: false,
     reports: false,
 };
 const ALL_WRONG: Load = Load {
@@ -307,10 +303,7 @@ impl Fleet {
             unreliable: troubled * usize::from(!load.is_followed),
             has_hybrid: false,
         };
-        let engines = EngineEvidence {
-            has_detours: load.has_detours,
-            ..self.hits.evidence(streams, self.now_ms)
-        };
+        let engines = self.hits.evidence(streams, self.now_ms);
         let routers = RouterEvidence {
             is_incomplete: load.lacks_node,
             ..self.routers()
@@ -405,37 +398,35 @@ fn mismatch_is_found_whatever_else_the_fleet_does() {
     }
 }
 
+/// Regression test: a quota that refused some requests gave a warning, depending on the fleet's size.
 #[test]
-fn some_missing_prompts_are_a_warning_only_if_they_last_and_may_do_harm() {
-    for (engines, has_detours) in [(1, false), (2, true)] {
-        let healthy = Load {
-            engines,
-            has_detours,
-            ..HEALTHY
-        };
-        let some_wrong = Load {
-            right: 4,
-            wrong: 1,
-            ..healthy
-        };
-        let mut fleet = Fleet::new();
-        fleet.run(120, healthy);
-        fleet.assert_quiet(20, some_wrong, "briefly");
-        fleet.assert_quiet(300, healthy, "afterwards");
-        assert_eq!(fleet.run(200, some_wrong), MISMATCH_WARNING);
-        let message = &fleet.verdict.findings[0].message;
-        assert!(message.contains("another prompt") && message.contains("cancelled"));
+fn below_the_alarm_every_fleet_gets_the_count_and_the_same_causes() {
+    for engines in [1, 4, 12] {
+        for (wrong, refused) in [(1, 0), (0, 1)] {
+            let load = Load {
+                right: 4,
+                wrong,
+                refused,
+                engines,
+                ..HEALTHY
+            };
+            let mut fleet = Fleet::new();
+            fleet.assert_quiet(300, load, "a fifth is missing");
+            let count = fleet.verdict.missing_prompts.unwrap();
+            for cause in ["cancelled", "not registered", "model's name", "another prompt", "from token "] {
+                assert!(count.contains(cause), "{count}");
+            }
+        }
     }
 }
 
 #[test]
-fn prompts_of_one_disconnected_engine_are_no_warning() {
+fn prompts_of_one_disconnected_engine_are_not_counted() {
     let load = Load {
         refused: 2,
         engines: 3,
         sound_engines: 2,
         is_followed: false,
-        has_detours: true,
         ..HEALTHY
     };
     let mut fleet = Fleet::new();
@@ -756,7 +747,7 @@ fn missing_events_are_an_alarm_only_for_a_queried_model_that_had_some() {
     let mut engines = KnownEngines::default();
     engines.add(&fleet.worker.id, 0, EventSupply::Absent);
     let findings = |routers: &RouterEvidence, engines: &KnownEngines| {
-        let evidence = engines.evidence(false, fleet.now_ms);
+        let evidence = engines.evidence(fleet.now_ms);
         ModelVerdict::default()
             .next(routers, &evidence, fleet.now_ms)
             .findings
