@@ -23,10 +23,7 @@ Without engines, try `kvindex demo`.";
 /// Sections of the command list.
 const SECTIONS: [(&str, &[&str]); 5] = [
     ("Run", &["serve", "router", "picker", "demo", "bench"]),
-    (
-        "Query",
-        &["match", "explain", "prefixes", "hits", "watch"],
-    ),
+    ("Query", &["match", "explain", "prefixes", "hits", "watch"]),
     (
         "Workers",
         &[

@@ -81,7 +81,9 @@ fn explain_resolves_a_printed_hash_or_says_that_it_cannot() {
 fn traffic_counts_the_queries_of_routers_but_not_those_of_commands() {
     let node = queried();
     matched_hash(&node, 1);
-    let traffic = Request::get(&format!("{}/v1/traffic", node.url)).send_blocking().json();
+    let traffic = Request::get(&format!("{}/v1/traffic", node.url))
+        .send_blocking()
+        .json();
     let summary = &traffic["total"]["summary"];
     assert_eq!(summary["queries"], 4, "{summary}");
     // The best matches have 128 of 160 tokens.

@@ -222,7 +222,10 @@ fn every_command_names_the_engines_that_are_not_ready() {
     let is_locked = format!("waiting for {locked}: the engine answered");
     let is_loading = format!("waiting for {loading}: the engine answered");
     let both = [is_locked.as_str(), is_loading.as_str()];
-    let listed = wait_for(&["workers"], &[both[0], both[1], "--engine-key-file", "has loaded"]);
+    let listed = wait_for(
+        &["workers"],
+        &[both[0], both[1], "--engine-key-file", "has loaded"],
+    );
     assert!(!listed.out.contains("kvindex register"), "{listed:?}");
     let examined = wait_for(
         &["doctor", "--listen=127.0.0.1:0"],

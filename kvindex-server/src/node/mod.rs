@@ -14,6 +14,7 @@ mod hits;
 mod lengths;
 mod matches;
 pub(crate) mod metrics;
+mod observer;
 mod pieces;
 mod placement;
 mod prefix_recovery;

@@ -8,7 +8,7 @@ use std::time::Instant;
 use prometheus_client::registry::Registry;
 
 use kvindex_core::internal::{Namespace, PreparedQuery, QueryCost, StreamRef};
-use kvindex_core::query::{NoMatch, WorkerExplanation};
+use kvindex_core::query::{Lengths, NoMatch, WorkerExplanation};
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{
@@ -16,16 +16,16 @@ use kvindex_core::{
 };
 
 use kvindex_proto::v1;
-use kvindex_traffic::TokenSums;
 
 use super::engines::is_cut_off;
 use super::groups::{GroupBest, best_of_groups};
 use super::lengths::group_lengths;
 use super::metrics::StreamGauges;
+use super::observer::QueryObserver;
 use super::registry::{RegisteredWorker, WorkerOrigin};
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
-use super::trust::{StreamHealth, count_states};
+use super::trust::StreamHealth;
 use super::{Node, Trust, TrustState};
 use crate::hits::{BlockEvidence, QueryContext};
 use kvindex_engines::workers::{
@@ -110,17 +110,23 @@ impl FindResult {
 }
 
 /// The matches of a query with their trust states, from which [`Node::find`] builds its result.
-struct TrustedMatches {
-    prompt_tokens: usize,
-    workers: Vec<TrustedMatch>,
+pub(super) struct TrustedMatches {
+    pub(super) prompt_tokens: usize,
+    pub(super) workers: Vec<TrustedMatch>,
+    /// The match of every stream, as the index has returned it.
+    pub(super) all_streams: Lengths,
+    /// The same in the API's form, if the query has [`Query::stamp_lengths`].
     lengths: Vec<v1::MatchLength>,
     /// The trust state of each stream in `lengths`.
-    length_states: Vec<TrustState>,
+    pub(super) length_states: Vec<TrustState>,
+    pub(super) no_match: Option<NoMatch>,
 }
 
 impl TrustedMatches {
-    /// Applies the query's `min_blocks` and `top_k`, which the index did not get for a rollup.
-    fn apply_limits(&mut self, query: &Query<'_>) {
+    /// Returns the best workers of each P/D group. Then applies the query's `min_blocks` and
+    /// `top_k`, which the index did not get for a rollup.
+    fn roll_up(&mut self, query: &Query<'_>) -> Vec<GroupBest> {
+        let groups = best_of_groups(&self.workers);
         self.workers
             .retain(|worker| worker.matched.matched_blocks >= query.min_blocks);
         self.workers.truncate(query.top_k.unwrap_or(usize::MAX));
@@ -128,10 +134,11 @@ impl TrustedMatches {
             let min_tokens = query.min_blocks as u64 * u64::from(length.block_size.max(1));
             length.matched_tokens >= min_tokens
         });
+        groups
     }
 
     /// Returns the tokens of the longest match.
-    fn best_tokens(&self) -> usize {
+    pub(super) fn best_tokens(&self) -> usize {
         let tokens = self
             .workers
             .iter()
@@ -201,42 +208,40 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn find(&self, query: &Query<'_>, options: FindOptions) -> Result<FindResult, QueryError> {
         let started = Instant::now();
+        let index = self.index.load();
         let index_query = if options.group_rollup {
             query_for_rollup(query.clone())
         } else {
             query.clone()
         };
-        let index = self.index.load();
 
         // Hash the prompt once, for all shards.
         let mut prepared = PreparedQuery::new(&index, &index_query)?;
         let hash_us = hash(&mut prepared);
 
-        // Compute the lengths in each shard, select the best matches, and describe those.
+        // Find the matches, or the reason why there can be none.
         let matches = prepared.find(&index);
         let no_match = if is_miss(&matches) {
             prepared.no_match(&index)
         } else {
             None
         };
-        self.prefix_recovery
-            .offer(&index, query, || &matches.lengths);
 
-        // Add the trust states, and the best workers of each P/D group.
-        let mut answer = self.add_trust(matches, index_query.min_blocks);
-        let mut groups = Vec::new();
-        if options.group_rollup {
-            groups = best_of_groups(&answer.workers);
-            answer.apply_limits(query);
-        }
+        // Add trust.
+        let mut answer = self.add_trust(matches, no_match, index_query.min_blocks);
+        let groups = if options.group_rollup {
+            answer.roll_up(query)
+        } else {
+            Vec::new()
+        };
 
-        // Update the statistics. They do not change the matches.
-        self.record_answer(query, &answer, no_match.as_ref());
-        let mut sample = None;
-        if let Some(context) = options.counted {
-            sample = self.hits().count_query(query, &mut prepared, context);
-            self.record_routing_query(query, &answer, no_match.as_ref(), started);
-        }
+        let observer = QueryObserver {
+            node: self,
+            query,
+            context: options.counted,
+            started,
+        };
+        let sample = observer.observe(&answer, &mut prepared);
 
         let prefix_hash = if options.with_prefix_hash {
             prefix_hash(&mut prepared, &index, answer.best_tokens())
@@ -250,14 +255,19 @@ impl Node {
             groups,
             sample,
             prefix_hash,
-            no_match,
+            no_match: answer.no_match,
             hash_us,
             search_us: micros_since(started).saturating_sub(hash_us),
         })
     }
 
     /// Adds what only the node knows to the index's matches: trust, draining and addresses.
-    fn add_trust(&self, matches: Matches, min_blocks: usize) -> TrustedMatches {
+    fn add_trust(
+        &self,
+        matches: Matches,
+        no_match: Option<NoMatch>,
+        min_blocks: usize,
+    ) -> TrustedMatches {
         let health = self.health_lookup();
         // `health` holds this lock too, so a plain read could deadlock with a waiting writer.
         let registry = self.registry.read_recursive();
@@ -282,51 +292,11 @@ impl Node {
         TrustedMatches {
             prompt_tokens: matches.prompt_tokens,
             workers,
+            all_streams: matches.lengths,
             lengths,
             length_states,
+            no_match,
         }
-    }
-
-    /// Counts an answer in the node's metrics.
-    fn record_answer(
-        &self,
-        query: &Query<'_>,
-        answer: &TrustedMatches,
-        no_match: Option<&NoMatch>,
-    ) {
-        // The lengths cover all streams, including those in `workers`. Do not count them twice.
-        let states = if query.stamp_lengths {
-            count_states(answer.length_states.iter().copied())
-        } else {
-            count_states(answer.workers.iter().map(|worker| worker.trust.state))
-        };
-        let best_tokens = answer.best_tokens() as u64;
-        self.metrics
-            .record_answer(answer.prompt_tokens as u64, best_tokens, states);
-        if let Some(reason) = no_match {
-            self.metrics.record_no_match(reason);
-        }
-    }
-
-    /// Counts a router's query for the self-check and for the recent traffic.
-    fn record_routing_query(
-        &self,
-        query: &Query<'_>,
-        answer: &TrustedMatches,
-        no_match: Option<&NoMatch>,
-        started: Instant,
-    ) {
-        if let Some(reason) = no_match {
-            self.record_no_match(query, reason);
-        }
-        if matches!(no_match, Some(NoMatch::UnknownModel { .. })) {
-            return;
-        }
-        let tokens = TokenSums {
-            prompt: answer.prompt_tokens as u64,
-            cached: answer.best_tokens() as u64,
-        };
-        self.traffic().add_query(query, tokens, started.elapsed());
     }
 
     /// Returns the block size behind a query by engine hashes; `None` if no engine of the model has

@@ -735,7 +735,11 @@ fn name_of_a_function_counts_but_not_that_of_a_message() {
         let call = json!({"function": {"name": function, "arguments": "{}"}});
         json!({"messages": [{"role": "assistant", "name": author, "tool_calls": [call]}]})
     };
-    let found = prompts(&[request("a", "read"), request("b", "read"), request("a", "write")]);
+    let found = prompts(&[
+        request("a", "read"),
+        request("b", "read"),
+        request("a", "write"),
+    ]);
     assert!(found[0] == found[1] && found[0] != found[2]);
 }
 

@@ -413,7 +413,13 @@ fn below_the_alarm_every_fleet_gets_the_count_and_the_same_causes() {
             let mut fleet = Fleet::new();
             fleet.assert_quiet(300, load, "a fifth is missing");
             let count = fleet.verdict.missing_prompts.unwrap();
-            for cause in ["cancelled", "not registered", "model's name", "another prompt", "from token "] {
+            for cause in [
+                "cancelled",
+                "not registered",
+                "model's name",
+                "another prompt",
+                "from token ",
+            ] {
                 assert!(count.contains(cause), "{count}");
             }
         }
