@@ -2,8 +2,10 @@
 //! formulas of other routers, with faults, and with pulls. `router/bench/routing/README.md` has the
 //! method and the results.
 
+mod balancers;
 pub mod client;
 mod connections;
+mod example;
 mod faults;
 pub mod figures;
 pub mod generator;

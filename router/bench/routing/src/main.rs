@@ -13,8 +13,8 @@ use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
 use kvindex_routing_bench::tables::pulls::traces::TraceOptions;
 use kvindex_routing_bench::tables::{
-    Bench, admission, cells, faults, joining, no_events, no_node, pulls, saturation, scenarios,
-    variations,
+    Bench, admission, capacity, cells, faults, joining, no_events, no_node, pulls, saturation,
+    scenarios, variations,
 };
 use kvindex_routing_bench::trace::Trace;
 
@@ -72,6 +72,16 @@ enum Command {
         /// Also measures goodput, half the load, mixed speeds and replicas
         #[arg(long)]
         all: bool,
+    },
+    /// Finds the highest load of hashing, a sticky table, the example and the scheduler on each trace
+    Capacity {
+        /// Numbers of engines, with commas between them. Above 32, only traces with sessions and
+        /// the first seed run
+        #[arg(long, value_delimiter = ',', default_values_t = [8, 32, 128], value_parser = engine_count(2))]
+        engines: Vec<usize>,
+        /// Seeds of the arrivals, as FIRST-LAST. Tune only on seeds below 1000
+        #[arg(long, default_value = "1-3", value_parser = parse_seeds)]
+        seeds: RangeInclusive<u64>,
     },
     /// Measures priorities and fair shares in a saturated fleet
     Saturation,
@@ -232,7 +242,7 @@ impl PullCommand {
 fn require_traces(traces: &[Trace]) -> anyhow::Result<()> {
     anyhow::ensure!(
         !traces.is_empty(),
-        "the cells replay traces; name the files with --traces"
+        "this command replays traces; name the files with --traces"
     );
     Ok(())
 }
@@ -315,6 +325,12 @@ fn main() -> anyhow::Result<()> {
                 Extent::Times
             };
             cells::compare(&bench, &traces, CellOptions { engines, runs }, extent)?
+        }
+        Command::Capacity { engines, seeds } => {
+            require_traces(&traces)?;
+            let mut results = capacity::compare(&bench, &traces, &engines, seeds.clone());
+            results.conditions.set("seeds", describe_seeds(&seeds));
+            results
         }
         Command::Saturation => saturation::measure(&bench),
         Command::Joining(selection) => selection.measure(joining::measure, &bench, &traces),

@@ -20,6 +20,11 @@ const RENDER_TOKEN_S: f64 = 3.6e-6;
 /// A gateway delays a rendering for which no request waits by this many seconds for each token.
 const RENDER_DELAY_TOKEN_S: f64 = 5e-6;
 
+/// Returns the seconds that an engine takes to return a prompt's token ids.
+pub(crate) fn render_seconds(request: &Request) -> f64 {
+    RENDER_CALL_S + RENDER_TOKEN_S * request.tokens as f64
+}
+
 /// What a gateway has of a prompt when it calls `Schedule`.
 pub(crate) struct PreparedPrompt {
     /// The number of its blocks that the index is asked about.
@@ -97,7 +102,7 @@ impl<'a> PromptMemory<'a> {
             _ => RenderTime::Now,
         };
         let tokens = request.tokens as f64;
-        let render_s = RENDER_CALL_S + RENDER_TOKEN_S * tokens;
+        let render_s = render_seconds(request);
         if render_time == RenderTime::Now {
             self.render(now + render_s, request);
             return PreparedPrompt {

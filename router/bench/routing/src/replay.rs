@@ -6,7 +6,9 @@ use std::collections::BinaryHeap;
 use kvindex_emulator::model::{EngineEvent, EngineModel, Job, PeerNetwork};
 use kvindex_scheduler::Plan;
 
+use crate::balancers::KeyRouter;
 use crate::client::Path;
+use crate::example::ExampleRouter;
 use crate::figures::{Figures, Run, Served};
 pub use crate::index::EVENT_LAG_S;
 use crate::index::LaggingIndex;
@@ -120,6 +122,8 @@ pub(crate) fn run(
         network: PeerNetwork::new(scenario.fleet.len(), scenario.link_token_s()),
         router: match routing {
             Routing::Peer(peer) => Box::new(PeerRouter::new(peer, scenario)),
+            Routing::Balancer(balancer) => Box::new(KeyRouter::new(balancer, scenario)),
+            Routing::Example => Box::new(ExampleRouter::new(scenario)),
             _ => Box::new(ScheduledRouter::new(routing, scenario)),
         },
         traffic: scenario.traffic.clone(),
@@ -471,7 +475,7 @@ impl Replay<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::setup::Peer;
+    use crate::setup::{Balancer, Peer};
     use crate::trace::BLOCK_TOKENS;
 
     /// Returns 120 conversations that begin with a long prompt and grow by a block in each of ten
@@ -514,8 +518,19 @@ mod tests {
             )
         };
         let round_robin = run(Routing::Peer(Peer::RoundRobin));
-        let ours = [Routing::Scheduler, Routing::NoQueue, Routing::NoNode];
-        for routing in Peer::CACHE_AWARE.map(Routing::Peer).into_iter().chain(ours) {
+        let others = [
+            Routing::Scheduler,
+            Routing::NoQueue,
+            Routing::NoNode,
+            Routing::Example,
+            Routing::Balancer(Balancer::Hash { bound: 2.0 }),
+            Routing::Balancer(Balancer::StickyTable { expiry_s: 600.0 }),
+        ];
+        for routing in Peer::CACHE_AWARE
+            .map(Routing::Peer)
+            .into_iter()
+            .chain(others)
+        {
             let figures = run(routing);
             assert!(
                 figures.hit_rate > 0.8 && figures.mean < round_robin.mean / 2.0,
@@ -523,5 +538,41 @@ mod tests {
             );
             assert_eq!(run(routing), figures, "{routing:?}");
         }
+    }
+
+    /// Returns the hit rate of four replicas of a balancer.
+    fn hit_rate(balancer: Balancer) -> f64 {
+        let setup = Setup {
+            routing: Routing::Balancer(balancer),
+            decodes: true,
+            replicas: 4,
+            load: 8.0,
+            cache_blocks: 4000,
+            ..Setup::default()
+        };
+        replay(&sessions(), setup, &mut ()).hit_rate
+    }
+
+    #[test]
+    fn balancers_move_sessions_only_for_their_bound_or_expiry() {
+        let endless = f64::INFINITY;
+        assert!(hit_rate(Balancer::Hash { bound: endless }) > 0.85);
+        assert!(hit_rate(Balancer::StickyTable { expiry_s: endless }) > 0.85);
+        assert!(hit_rate(Balancer::StickyTable { expiry_s: 1.0 }) < 0.7);
+    }
+
+    #[test]
+    fn example_waits_for_its_token_ids() {
+        let request = [sessions().remove(0)];
+        let wait_s = |routing| {
+            let mut scenario = Setup::default().scenario(&request);
+            scenario.traffic.measured.start = 0.0;
+            scenario.run(routing).served[0].wait_s()
+        };
+        let extra_s = wait_s(Routing::Example) - wait_s(Routing::Peer(Peer::RoundRobin));
+        assert!(
+            extra_s > crate::prompt_memory::render_seconds(&request[0]),
+            "{extra_s}"
+        );
     }
 }

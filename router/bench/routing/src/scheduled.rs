@@ -245,7 +245,7 @@ impl<'a> ScheduledRouter<'a> {
                 described.conversation = None;
                 described.hint = Some(self.hint(replica, request));
             }
-            Routing::NoQueue | Routing::Peer(_) => {}
+            Routing::NoQueue | Routing::Example | Routing::Balancer(_) | Routing::Peer(_) => {}
         }
         described
     }

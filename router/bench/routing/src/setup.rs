@@ -92,8 +92,27 @@ pub enum Routing {
     NoPulls,
     /// A scheduler in each replica, without an index.
     NoNode,
+    /// The example router on `Match`.
+    Example,
+    /// A load balancer that follows a key.
+    Balancer(Balancer),
     /// Another router.
     Peer(Peer),
+}
+
+/// A way to keep the requests with one key at one engine.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Balancer {
+    /// Consistent hashing with bounded loads, as in Envoy.
+    Hash {
+        /// An engine is skipped if it has more than this many times the mean of the open requests.
+        bound: f64,
+    },
+    /// A table that all replicas share, as in HAProxy. A new key goes to the least loaded engine.
+    StickyTable {
+        /// Seconds after its last request at which a key is forgotten.
+        expiry_s: f64,
+    },
 }
 
 /// The policy of another router, with its default settings unless it is called tuned.

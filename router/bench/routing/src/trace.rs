@@ -225,6 +225,25 @@ pub(crate) fn with_sessions(requests: &[Request], wanted: usize) -> Cow<'_, [Req
     Cow::Owned(copied)
 }
 
+/// Returns so many `copies` of a trace with timestamps, each with other content. Each copy begins at
+/// another point of the trace, and wraps around, so that their bursts do not coincide.
+pub(crate) fn overlay(requests: &[Request], copies: usize) -> Vec<Request> {
+    let duration_s = requests.last().map_or(0.0, |last| last.at_s) + 1.0;
+    let mut all = requests.to_vec();
+    copy_sessions(&mut all, copies);
+    for request in &mut all {
+        let copy = request.number / requests.len();
+        request.at_s = (request.at_s + duration_s * copy as f64 / copies as f64) % duration_s;
+    }
+    all.sort_by(|one, other| one.at_s.total_cmp(&other.at_s));
+    let mut seen = HashSet::default();
+    for (number, request) in all.iter_mut().enumerate() {
+        request.number = number;
+        request.has_history = !seen.insert(request.conversation);
+    }
+    all
+}
+
 /// Repeats all sessions until there are so many `copies` of each. Only blocks that several sessions
 /// have stay the same.
 fn copy_sessions(requests: &mut Vec<Request>, copies: usize) {
@@ -278,6 +297,29 @@ mod tests {
         let unsorted = format!("{good}\n{}", good.replace("1500", "1499"));
         let error = parse(&unsorted).unwrap_err().to_string();
         assert!(error.contains("request 2: timestamp"), "{error}");
+    }
+
+    #[test]
+    fn copies_of_a_timed_trace_alternate_and_share_no_block() {
+        let request = |number: usize| Request {
+            number,
+            at_s: 5.0 * number as f64,
+            blocks: vec![0],
+            ..Request::default()
+        };
+        let all = overlay(&[request(0), request(1)], 2);
+        let seen = all
+            .iter()
+            .map(|request| (request.at_s, request.blocks[0], request.has_history));
+        assert_eq!(
+            seen.collect::<Vec<_>>(),
+            [
+                (0.0, 0, false),
+                (2.0, 1, false),
+                (3.0, 1, true),
+                (5.0, 0, true)
+            ]
+        );
     }
 
     #[test]

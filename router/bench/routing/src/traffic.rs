@@ -16,7 +16,7 @@ pub(crate) const MAX_PAUSE_S: f64 = 120.0;
 /// Seconds for each token of an answer that is generated outside the fleet.
 pub(crate) const REMOTE_TOKEN_S: f64 = 0.025;
 /// Number of sessions that each concurrent client runs at least, on average.
-const MIN_ROUNDS: usize = 3;
+pub(crate) const MIN_ROUNDS: usize = 3;
 
 /// A request and its time.
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,7 @@
 //! The tables of the benchmark. Each public function fills those of one command.
 
 pub mod admission;
+pub mod capacity;
 pub mod cells;
 pub mod faults;
 pub mod joining;
