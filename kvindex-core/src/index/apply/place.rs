@@ -7,6 +7,12 @@
 //! then held, but has no position, so no prompt matches it. When the device announces A with its
 //! tokens, B is placed below A.
 //!
+//! A block counts as cached on the device only if the engine has reported it there. An event of
+//! another tier, such as host memory, never adds or moves a device block. A query's tokens can
+//! supply a position, but only for a block that a device event has named. SGLang's dialect is the
+//! exception: its unproven hashes become blocks that match only queries by engine hashes. Decision
+//! 0085 has the reasons.
+//!
 //! Only the device's events decide where a device block lies. A position that rests on another
 //! tier's tokens or parent, like that of B, is *unconfirmed*: device blocks neither copy it nor
 //! use it as a parent. When the device places B, the host's copy moves there and is confirmed.
