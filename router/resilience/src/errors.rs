@@ -6,6 +6,10 @@
 //!
 //! A rejection, such as status 400, counts only if it is confirmed. Clients cause many, and must
 //! not eject an engine.
+//!
+//! An engine that rejects every request would look idle, and attract more. So if an engine keeps
+//! rejecting requests that have no retry, and generates no answer, the scheduler counts these
+//! rejections as failures. The engine then gets fewer requests, but is not ejected.
 
 use crate::EngineKey;
 use kvindex_scheduler::FlowId;

@@ -5,6 +5,10 @@
 //! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16
 //! are rendered: 155,000 of the 1,050,000 tokens that are sent. Turn 15 is matched by the 40,000
 //! tokens of turn 8. See `docs/router/decisions/0063-render-when-doubled.md`.
+//!
+//! For a later turn, a known prefix that ends within the first turn, such as a system prompt, is
+//! never enough for routing, because every engine may have it. A plain prompt has no recognisable
+//! system prompt, so its known prefix must cover `LEAST_PERCENT` of it.
 
 /// Length in tokens from which a prompt counts as long: an engine needs 6 ms or more to render it.
 /// A shorter prompt is rendered before it is routed, even if its prefix is known.

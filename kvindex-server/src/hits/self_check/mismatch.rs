@@ -10,6 +10,13 @@
 //! 10 % in two periods   reports say that they were served       alarm
 //! any                   none                                    the count, and the possible causes
 //! ```
+//!
+//! A stream has *trouble* while the index may lack its blocks: its engine has no events or no
+//! prefix cache, or the stream is disconnected, `suspect` or stalled. A `partial` stream has
+//! trouble for `RECOVERY_MS`, and after that while most of its blocks are unplaced. Decode workers,
+//! drained workers and unready pods do not count. After trouble at `LASTING_SHARE` of the streams,
+//! missing prompts count again only once a whole period has passed. The alarm without reports waits
+//! only after trouble at `WIDE_TROUBLE_SHARE`, and the alarms with reports do not wait.
 
 use kvindex_traffic::{TimeStep, Window};
 

@@ -61,7 +61,7 @@ pub(in crate::hits) type WatchedKeys = SmallVec<[u64; 3]>;
 /// What a query leaves to be checked.
 #[derive(Debug)]
 pub(in crate::hits) enum PromptProof {
-    /// The query has matched nearly all of the prompt.
+    /// The query has matched at least half of the prompt, and the rest is too short to watch.
     Matched,
     /// The prompt is proven once an engine stores one of these blocks.
     Awaited(WatchedKeys),

@@ -5,6 +5,11 @@
 //! 70,000. If that turn's engine matches the 40,000, it is assumed to cache 70,000. Otherwise the
 //! whole prompt counts as work for that engine. For a cache that the index cannot see, the lookup
 //! covers nothing, but a match still counts if it exceeds the estimate.
+//!
+//! If the unconfirmed rest of the turn is longer than the matched prefix, only `SENT_SHARE` of that
+//! rest counts. If no engine matches the prefix, the cost still assumes `PREFERRED_SHARE` of the
+//! rest at the hinted engine, because the chat template may only have rendered the prefix
+//! differently.
 
 use kvindex_core::internal::least_match_of_prefix;
 

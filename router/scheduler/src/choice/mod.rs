@@ -1,6 +1,9 @@
 //! Chooses the cheapest way to serve one request: one engine, or a prefill engine and a decode
 //! engine of one P/D group. Costs account for *hints* (guesses of which engine caches the
 //! conversation) and *pulls* (fetching a cached prefix from another engine).
+//!
+//! The transfer within a pair costs as much as computing `SPLIT_TOKENS` tokens, plus
+//! `TRANSFER_SHARE` of computing each transferred token.
 
 mod hints;
 mod other_policies;

@@ -8,10 +8,23 @@
 //!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
 //! ```
 //!
-//! Here, `slot` is the wait for a batch slot, `work` and `usual work` are the prefill times on this
-//! engine and on a typical one, and `first` and `whole` are the mean TTFT and the mean total
-//! latency. Recent failures and loading a LoRA adapter add to the cost. A credit lowers it for a
-//! new engine, and for an engine that is already computing the prompt's prefix.
+//! - `slot` is the wait for a batch slot: the engine's occupancy above 1, times the duration of a
+//!   usual answer.
+//! - `backlog` is the time for the engine's prompts, and for the queued requests that will go there
+//!   first.
+//! - `work` and `usual work` are the prefill times on this engine and on a typical one.
+//! - `waiting` is the recent number of requests without a first token: the mean of this engine's
+//!   number and the fleet's number per engine.
+//! - `fill` is the share of the cache that other conversations occupy, relative to the fleet's
+//!   mean.
+//! - `first` is the mean TTFT without queueing, and `whole` is the mean total latency.
+//! - `answer` is the expected length of the answer, times the engine's time per token.
+//! - `sequences` counts the engine's sequences, and `decoding` those that have a first token.
+//!
+//! Each recent failure adds `work` once more, and counts in the balance like the mean number of
+//! sequences. Loading a LoRA adapter also adds to the cost. A credit lowers it for a new engine,
+//! and for an engine that is already computing the prompt's prefix.
+//!
 //! `docs/router/routing.md` works through an example, and decision 0051 has the measurements.
 
 use super::Estimator;

@@ -1,4 +1,13 @@
 //! Learns the engines' prefill time and decode step time.
+//!
+//! A prefill's time has a fixed part, a part per token, and a part for attention, which grows with
+//! the square of the length. So an engine that gets long prompts does not look slower than one that
+//! gets short prompts. A sample is a period in which an engine computed prompts without a pause. It
+//! is discarded if the engine was full, loaded or pulled blocks, had other clients, or may have
+//! been idle while the index lagged.
+//!
+//! The step time is learnt from the progress of streamed answers, while the engine has no prompt to
+//! compute.
 
 use std::time::Duration;
 

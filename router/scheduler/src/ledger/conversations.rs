@@ -8,7 +8,7 @@ use crate::engine_set::EngineId;
 use crate::request::RequestId;
 
 /// Time constant of the decay of a conversation's weight in its engine's context. Most users and
-/// agents that return do so within a few minutes.
+/// agents that return do so within a few minutes. Also the duration of a new engine's warm-up.
 pub(super) const CONTEXT_DECAY_TIME: Duration = Duration::from_secs(180);
 /// At least this many conversations are remembered, and at most twice as many. They take up to
 /// 11 MiB.

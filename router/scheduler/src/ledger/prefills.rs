@@ -1,6 +1,9 @@
 //! The prompts that one engine has yet to compute. The blocks of a prompt appear in the index as
 //! the engine computes them, so the prompt's *match* (its cached prefix) shows the progress of its
 //! prefill.
+//!
+//! A prefill that pulls counts only with the rest of its prompt, until the index shows that the
+//! engine computes the pulled tokens after all.
 
 use std::time::Duration;
 

@@ -11,6 +11,11 @@
 //! A fleet-wide pause does not indicate a fault in one engine. The matches of stalled engines
 //! therefore still count while no other engine works, and stalled engines are avoided only while
 //! they do not outnumber the working ones.
+//!
+//! A stall is suspected if a request that was reported as sent has a prefill that expires, never
+//! appears in the engine's metrics, or is a stream that waits for `FIRST_STEP_TIME` beside frozen
+//! gauges. It begins once the engine has shown no progress for `WORKING_TIME`. A token, a new block
+//! of a prompt, a change of the KV usage or a restart ends it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -8,6 +8,9 @@
 //! For example, when a 97th engine joins a group, the group is split into meshes of 48 and 49.
 //! Further engines join the smaller mesh. If the combined size of the two meshes drops to 72, they
 //! are merged again.
+//!
+//! The *fill* of a mesh's host tiers is its engines' contexts ÷ `CONTEXT_WEIGHT` ÷ the size of
+//! those tiers. An engine whose host tier has no known size counts with the size of its KV cache.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

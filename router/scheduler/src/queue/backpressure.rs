@@ -12,6 +12,17 @@
 //! Requests that reach their queue timeout are still sent to an engine, and lengthen its backlog. A
 //! more urgent request does not wait for that backlog: the engine may order by priority itself, and
 //! if it does not, waiting gains nothing.
+//!
+//! An engine is *full* in each of these cases:
+//!
+//! - It has at least `SPARE_SEQUENCES` more sequences than batch slots.
+//! - At least `SPARE_SEQUENCES` of its sequences have no first token, and its KV cache is full.
+//! - More than `SPARE_SEQUENCES` of its sequences have no first token, and as much work is behind
+//!   its longest prompt as in a long backlog.
+//!
+//! If neither the index nor a first token can show the end of a prefill, it counts as computed
+//! after its expected time. Such prompts can only make an engine full. Their work counts only while
+//! a recent scrape is consistent with that estimate.
 
 use std::time::Duration;
 

@@ -11,6 +11,9 @@
 //! For example, flow A has 30 prompts of 5,000 tokens waiting, and its count and the clock are at
 //! 100,000. Flow B arrives with one prompt, and starts at 100,000. At most one prompt of A goes
 //! before it.
+//!
+//! A flow is charged for the uncached prompt and the expected answers when a request goes to its
+//! engine. The real length corrects that charge when the request ends.
 
 use foldhash::HashMap;
 use std::cmp::Reverse;

@@ -6,6 +6,10 @@
 //! calls take CPU time from the engines' own requests, so only a few run concurrently. A request
 //! over this limit is not rendered, and its next turn tries again. See
 //! `docs/router/decisions/0077-images.md`.
+//!
+//! A request whose media are all known is rendered again by the same rules as text: in each new
+//! turn while it is short, and later when it has outgrown its known prefix. For these rules, an
+//! image counts as `MEDIA_BYTES` of text.
 
 use axum::http::HeaderMap;
 use kvindex_core::EngineKind;
