@@ -13,9 +13,10 @@ from pathlib import Path
 BENCH = Path(__file__).parent
 ROUTER_BENCH = BENCH.parent / "router/bench"
 SUMMARY = BENCH.parent / "docs/benchmarks.md"
-# The other pages with tables of `SUMMARY_TABLES`, or figures of `FIGURES`.
-FRONT_PAGES = BENCH.parent / "README.md", BENCH.parent / "docs/do-you-need-an-index.md"
+# The other page with tables of `SUMMARY_TABLES`.
+GUIDE = BENCH.parent / "docs/do-you-need-an-index.md"
 TARGETS = BENCH / "targets.md"
+AGENT_TRACE = "agent-sessions-a"
 LINKS = ("400 Gbit/s", "100 Gbit/s", "25 Gbit/s")
 INTERVAL_COLUMNS = ("", " (low)", " (high)")
 MARKED = re.compile(
@@ -25,9 +26,6 @@ MARKED_TARGETS = re.compile(r"(?<=<!-- targets.toml -->).*?(?=<!-- end -->)", re
 MARKED_OUTPUT = re.compile(r"(?<=<!-- real-model.txt -->).*?(?=<!-- end -->)", re.S)
 MARKED_SUMMARY = re.compile(
     r"(?P<mark><!-- summary: (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
-)
-MARKED_FIGURE = re.compile(
-    r"(?P<mark><!-- figure: (?P<name>[^\n]+?) -->).*?<!-- end -->"
 )
 
 
@@ -199,6 +197,33 @@ def overview_rows():
         yield row(router, "mean TTFT, on six loads", peer, *ratios)
 
 
+def capacity_rows():
+    """Returns the engines that each way of routing needs, where the example needs 1, by the size of the fleet."""
+    traces = {
+        AGENT_TRACE: "coding agents",
+        "mooncake-conversation": "chat",
+        "mooncake-synthetic": "synthetic",
+    }
+    routers = [
+        "hashing",
+        "sticky table",
+        "kvindex's router",
+        "kvindex's router without events",
+    ]
+    results = load("routing-capacity.json")["tables"]["engines needed"]
+    for trace, name in traces.items():
+        for has_host_tier in False, True:
+            fleets = [
+                result
+                for result in results
+                if result["trace"] == trace and result["host tier"] == has_host_tier
+            ]
+            row = {"trace": name, "host tier": has_host_tier}
+            for router in routers:
+                row[router] = " / ".join(f"{fleet[router]:.2f}" for fleet in fleets)
+            yield row
+
+
 def replica_rows():
     tables = load("replicas.json")["tables"]
     situations = {
@@ -344,6 +369,7 @@ def schedule_rows():
 # The tables of the page for users, by the names in its marks.
 SUMMARY_TABLES = {
     "overview": overview_rows,
+    "capacity": capacity_rows,
     "replicas": replica_rows,
     "indexes": index_rows,
     "first token": first_token_rows,
@@ -359,16 +385,6 @@ SUMMARY_TABLES = {
 def fill_summary(marked):
     rows = list(SUMMARY_TABLES[marked["name"]]())
     return f"{marked['mark']}\n\n{table(rows)}\n\n<!-- end -->"
-
-
-# The figures within sentences, by the names in their marks.
-FIGURES = {
-    "bytes of an entry": lambda: index_figure("agents", "memory")["kvindex, 3 shards"],
-}
-
-
-def fill_figure(marked):
-    return f"{marked['mark']}{FIGURES[marked['name']]():.0f}<!-- end -->"
 
 
 def svg(width, height, font_size, parts):
@@ -465,6 +481,43 @@ def admission_plot(rows):
     return svg(right + 140, bottom + 52, 13, parts)
 
 
+def capacity_plot(rows):
+    """Returns an SVG of the engines that 100 agents need, with a panel without host tiers and one with them."""
+    names = {
+        "hashing": "hash of the session id",
+        "sticky table": "shared sticky table",
+        "the example": "your router with kvindex",
+        "kvindex's router": "kvindex's router",
+    }
+    names_width = 190
+    panel_width = 250
+    top = 66
+    row_height = 26
+    fleets = [
+        row for row in rows if row["trace"] == AGENT_TRACE and row["engines"] == 8
+    ]
+    pixels_per_engine = 2 * min(row[name] for row in fleets for name in names)
+
+    title = "Engines per 100 coding agents; fewer is better. Simulated, with 8 engines and 4 router replicas."
+    parts = [label(10, 22, title)]
+    for number, text in enumerate(names.values()):
+        y = top + row_height * number
+        parts.append(label(names_width - 10, y + 14, text, "end"))
+    for column, row in enumerate(fleets):
+        x = names_width + panel_width * column
+        caches = "with a host tier" if row["host tier"] else "GPU cache only"
+        parts.append(label(x, top - 10, caches))
+        for number, (name, text) in enumerate(names.items()):
+            y = top + row_height * number
+            engines = 100 / row[name]
+            width = round(engines * pixels_per_engine)
+            colour = "#0969da" if "kvindex" in text else "#afb8c1"
+            parts.append(box(x, y, width, 18, colour))
+            parts.append(label(x + width + 5, y + 14, f"{engines:.0f}"))
+    height = top + row_height * len(names) + 6
+    return svg(names_width + panel_width * len(fleets), height, 13, parts)
+
+
 def ratios_plot(rows):
     """Returns an SVG with a bar for each figure of the comparison of indexes, on a logarithmic axis."""
     powers = range(-2, 4)
@@ -505,9 +558,8 @@ def rendered_files():
     """Yields the path and the up-to-date text of each page and plot."""
     for page in find_in_benchmarks("README.md"):
         yield page, MARKED.sub(fill, page.read_text())
-    for page in SUMMARY, *FRONT_PAGES:
-        with_tables = MARKED_SUMMARY.sub(fill_summary, page.read_text())
-        yield page, MARKED_FIGURE.sub(fill_figure, with_tables)
+    for page in SUMMARY, GUIDE:
+        yield page, MARKED_SUMMARY.sub(fill_summary, page.read_text())
     targets = MARKED.sub(fill, TARGETS.read_text())
     yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
     output = f"\n\n```text\n{result_path('real-model.txt').read_text()}```\n\n"
@@ -519,6 +571,8 @@ def rendered_files():
     )
     agents = load("admission-agents.json")["tables"]["agents"]
     yield ROUTER_BENCH / "routing/results/admission.svg", admission_plot(agents)
+    loads = load("routing-capacity.json")["tables"]["loads"]
+    yield ROUTER_BENCH / "routing/results/capacity.svg", capacity_plot(loads)
     figures = load("indexes.json")["tables"]["figures"]
     yield BENCH / "index/results/ratios.svg", ratios_plot(figures)
 

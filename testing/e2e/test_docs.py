@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from rig import KVINDEX, ROOT, processes, reference, tools
+from rig import KVINDEX, ROOT, pages, processes, reference, tools
 from rig.certificates import OPENSSL
 
 DOCS = ROOT / "docs"
@@ -221,12 +221,9 @@ def script(page):
 
 
 def test_commands_that_do_not_run_here_are_marked():
-    tested_section = (
-        (ROOT / "README.md")
-        .read_text()
-        .split("## Four ways to use it")[1]
-        .split("\n## ")[0]
-    )
+    tested = pages.section("README.md", "Use it")
+    tested += pages.section("docs/router/quickstart.md", "Start the router")
+    tested += pages.section("docs/router/quickstart.md", "Send a request")
     for page in PAGES:
         marks = re.findall(r"<!-- (.*run in CI.*) -->", (DOCS / page).read_text(), re.I)
         assert marks == [block["mark"] for block in marked_commands(page)], (
@@ -237,7 +234,7 @@ def test_commands_that_do_not_run_here_are_marked():
                 f"{page}: use sh or text"
             )
             if block["mark"] == "Run in CI by `test_readme.py`.":
-                assert block["code"] in tested_section, page
+                assert block["code"] in tested, page
             elif block["mark"] and block["language"] == "sh":
                 assert re.fullmatch(r"Not run in CI: .+\.", block["mark"]), page
 

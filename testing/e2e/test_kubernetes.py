@@ -409,7 +409,7 @@ def test_readmes_command_puts_the_router_in_front_of_pods_without_events(kuberne
     readme = (ROOT / "deploy/helm/kvindex/README.md").read_text()
     for_index, command = re.findall(r"^helm install .*?[^\\]$", readme, re.M | re.S)
     assert for_index == command.replace("--set router.enabled=true ", "")
-    assert for_index in (ROOT / "README.md").read_text()
+    assert for_index in (ROOT / "docs/operate/kubernetes.md").read_text()
     arguments = shlex.split(command.replace("\\\n", "").replace("REGISTRY/", ""))[1:]
     namespace = arguments[arguments.index("-n") + 1]
 

@@ -1,4 +1,4 @@
-"""Runs the commands of the README's "Four ways to use it" word for word, against two real vLLM servers."""
+"""Runs the commands of the README and of the router's quickstart word for word, against two real vLLM servers."""
 
 import fcntl
 import itertools
@@ -161,10 +161,12 @@ def on_one_line(lines):
 
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL)
 def test_the_router(own_network, folder):
-    (serve,) = blocks("Four ways to use it", "sh")
-    route, request = blocks("A router in front of your engines", "sh")
-    (shown_start,) = blocks("A router in front of your engines", "text")
+    (serve,) = blocks("Use it", "sh")
+    guide = pages.section("docs/router/quickstart.md", "Start the router")
+    (route,) = pages.code_blocks(guide, "sh")
+    (shown_start,) = pages.code_blocks(guide, "text")
     guide = pages.section("docs/router/quickstart.md", "Send a request")
+    (request,) = pages.code_blocks(guide, "sh")
     (shown_response,) = pages.code_blocks(guide, "text")
     advised_command = on_one_line(serve.replace(MODEL, "MODEL"))
     reader = Reader(folder)
@@ -182,7 +184,7 @@ def test_the_router(own_network, folder):
     printed = router.log.read_text()
     for line in shown_start.splitlines():
         # The engines may have become ready one after the other.
-        assert line in printed or line.startswith(("Ready: ", "…")), line
+        assert line in printed or line.startswith(("Ready: ", "Waiting for ")), line
     assert all(f"\n  {flag}" in printed for flag in FLAGS)
     assert advised_command in on_one_line(printed)
     # The counts depend on the model.
@@ -279,8 +281,8 @@ def definitions(reader):
 
 
 def test_a_request_log_needs_nothing_else(own_network, folder):
-    command, _ = blocks("A command line for debugging cache misses", "sh")
-    shown, _ = blocks("A command line for debugging cache misses", "text")
+    (command,) = blocks("From the command line", "sh")
+    (shown,) = blocks("From the command line", "text")
     turns = chat_at("09:14:07", "Hi"), chat_at("09:15:32", "Hi", "Hello", "Help me")
     (folder / "requests.jsonl").write_text("\n".join(map(json.dumps, turns)))
     words = [KVINDEX, *command.split()[1:]]
@@ -293,12 +295,11 @@ def test_a_request_log_needs_nothing_else(own_network, folder):
 
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL, tools.NEWEST_GRPC)
 def test_the_service_and_the_command_line(own_network, folder):
-    (serve,) = blocks("Four ways to use it", "sh")
-    (start,) = blocks("A service for your own router", "sh")
-    (program,) = blocks("A service for your own router", "python")
-    (shown_answer,) = blocks("A service for your own router", "text")
-    _, explain = blocks("A command line for debugging cache misses", "sh")
-    _, shown_cause = blocks("A command line for debugging cache misses", "text")
+    (serve,) = blocks("Use it", "sh")
+    (start,) = blocks("As a service", "sh")
+    (program,) = blocks("As a service", "python")
+    (shown_answer,) = blocks("As a service", "text")
+    explain = "kvindex explain --request turn-2.json --previous turn-1.json"
     reader = Reader(folder)
     reader.start_engines(serve)
     start_node, cache_prompt = start.split(" &\n")
@@ -321,7 +322,8 @@ def test_the_service_and_the_command_line(own_network, folder):
         lambda: f"{without_previous} --previous" in reader.run(without_previous),
     )
     cause = reader.run(explain)
-    assert all(part in cause for part in shown_cause.split("\n…\n")), cause
+    assert "`messages[0].content` was changed:" in cause
+    assert '- previous "4:07. Rule 1' in cause and '+ now      "5:32. Rule 1' in cause
 
     # A recording has the prompt from the replay buffer, and a later one live.
     recorder = reader.start("record", f"exec kvindex record {ENGINES[0]}")

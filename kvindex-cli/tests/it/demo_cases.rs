@@ -46,6 +46,14 @@ fn cluster_gives_equal_answers_and_the_router_hits_more_than_round_robin() {
         let line = without_figures(line);
         assert!(guide.contains(&line), "docs/router/laptop.md lacks: {line}");
     }
+    let readme = include_str!("../../../README.md");
+    let shown = readme.split("```text\n").nth(1).unwrap();
+    let printed = without_figures(&out);
+    let lines = shown.lines().take_while(|line| *line != "```");
+    for line in lines.filter(|line| !line.ends_with(" ago.")) {
+        let line = without_figures(line);
+        assert!(printed.contains(&line), "only README.md has: {line}");
+    }
     let hits = |routing| {
         let row = out
             .lines()
