@@ -37,12 +37,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Memory cap of each node's index: the smallest allowed value, several times the size of the
 /// fleets' blocks.
 const CAP_BYTES: u64 = 16 << 20;
-/// Minimum share of the run that is warm-up. It also takes at least three minutes, because the log
-/// store's tables grow for that long, but at most half of the run, so short runs are less
-/// meaningful.
-const WARM_UP: f64 = 0.25;
-const MIN_WARM_UP: Duration = Duration::from_secs(180);
-const MAX_WARM_UP_SHARE: f64 = 0.5;
+/// The share of the run that is warm-up. A node's memory grows for about 15 minutes, so runs of less
+/// than 30 minutes may fail without a leak. `README.md` has the curve.
+const WARM_UP_SHARE: f64 = 0.5;
 
 /// Tells the tasks whether to continue.
 #[derive(Debug, Clone, Default)]
@@ -154,10 +151,7 @@ pub(crate) async fn run(
         .context("the storing tenant's task failed")??;
     let equal = cluster.until_equal().await;
     let seen = clients.stop().await;
-    let warm_up = MIN_WARM_UP
-        .max(length.mul_f64(WARM_UP))
-        .min(length.mul_f64(MAX_WARM_UP_SHARE));
-    let flat = memory.evaluate(warm_up, CAP_BYTES);
+    let flat = memory.evaluate(length.mul_f64(WARM_UP_SHARE), CAP_BYTES);
     let (listeners, taken) = tls_status(&cluster).await;
     let evicted =
         counter_of_nodes(&cluster, r#"kvindex_index_effects_total{effect="evicted"}"#).await;
