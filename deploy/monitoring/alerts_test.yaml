@@ -568,7 +568,7 @@ tests:
   - name: warnings, a scale-down to zero, an idle engine and a short-lived certificate are quiet
     interval: 1m
     input_series:
-      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="unknown_model",level="warning"}'
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="unmatchable_queries",level="warning"}'
         values: '1x60'
       - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",cause="queries_refused",level="warning"}'
         values: '1x60'

@@ -81,7 +81,7 @@ fn explain_resolves_a_printed_hash_or_says_that_it_cannot() {
 fn traffic_counts_the_queries_of_routers_but_not_those_of_commands() {
     let node = queried();
     matched_hash(&node, 1);
-    let traffic = Request::get(&format!("{}/v1/traffic", node.url))
+    let traffic = Request::get(format!("{}/v1/traffic", node.url))
         .send_blocking()
         .json();
     let summary = &traffic["total"]["summary"];
