@@ -334,7 +334,8 @@ def test_explanations_have_reasons_without_raw_times(page, fleet, screenshot):
     result = explain(page, "chat", tokens)
     assert "never stored" in result
     assert "by the engine at" in result or not has_removals
-    assert " ms" not in result
+    # A removal within the last second is shown in milliseconds.
+    assert not re.search(r"[\d,]{4} ms", result)
     screenshot("ui-explain", "#explain", 900)
 
 
