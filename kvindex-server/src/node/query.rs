@@ -115,7 +115,7 @@ pub(super) struct TrustedMatches {
     pub(super) workers: Vec<TrustedMatch>,
     /// The match of every stream, as the index has returned it.
     pub(super) all_streams: Lengths,
-    /// The same in the API's form, if the query has [`Query::stamp_lengths`].
+    /// The match of every stream in the API's form; empty without [`Query::stamp_lengths`].
     lengths: Vec<v1::MatchLength>,
     /// The trust state of each stream in `lengths`.
     pub(super) length_states: Vec<TrustState>,
