@@ -45,12 +45,7 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
     rig.until("node 2 votes", |rig| role(rig, 2) == Role::Follower)
         .await;
 
-    rig.replica(1)
-        .transfer_leadership(ShardId(0), NodeId(2))
-        .await
-        .unwrap();
-    rig.until("node 2 leads", |rig| rig.leader(0) == Some(2))
-        .await;
+    rig.make_leader(ShardId(0), 2).await;
     rig.replica(2)
         .set_voters(ShardId(0), [NodeId(2)].into())
         .await

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use kvindex_core::internal::replication::log_store::{LogBackend, LogStore, MemoryBackend};
 use kvindex_core::internal::replication::{
-    LogPosition, MemorySnapshotStore, ReplicaInternals, ReplicaParts, ShardCommand, SnapshotStore,
+    LogPosition, MemorySnapshotStore, ReadLevel, ReplicaInternals, ReplicaParts, ShardCommand,
+    SnapshotStore,
 };
 use kvindex_core::replication::{
     ClusterId, NodeAddress, NodeId, NodeIdentity, ProposeError, RaftSettings, Replica, Role,
@@ -72,10 +73,9 @@ impl Rig {
             .initialize(&voters)
             .await
             .unwrap();
-        rig.until("every shard has a leader", |rig| {
-            (0..shards).all(|shard| rig.leader(shard).is_some())
-        })
-        .await;
+        for shard in 0..shards {
+            rig.established_leader(ShardId(shard)).await;
+        }
         rig
     }
 
@@ -146,6 +146,18 @@ impl Rig {
         leaders.last().map(|(_, id)| *id)
     }
 
+    /// Waits until a quorum has confirmed the shard's leader, and returns it. A node that has only
+    /// just been elected has no lease yet, and refuses entries.
+    async fn established_leader(&self, shard: ShardId) -> u64 {
+        wait::until("a quorum confirms the leader", async || {
+            let leader = self.leader(shard.0)?;
+            let replica = self.replica(leader).internal();
+            let read = replica.barrier([shard], ReadLevel::Linearizable, wait::TIMEOUT);
+            read.await.is_ok().then_some(leader)
+        })
+        .await
+    }
+
     pub(crate) fn replica(&self, node: u64) -> &Arc<Replica> {
         &self.nodes[&node].replica
     }
@@ -172,9 +184,9 @@ impl Rig {
         .await
     }
 
-    /// Transfers the leadership of a shard to `node`.
+    /// Transfers the leadership of a shard to `node`, and waits until it accepts entries.
     pub(crate) async fn make_leader(&self, shard: ShardId, node: u64) {
-        let leader = wait::until("the shard has a leader", async || self.leader(shard.0)).await;
+        let leader = self.established_leader(shard).await;
         if leader != node {
             let transfer = self
                 .replica(leader)
@@ -183,6 +195,7 @@ impl Rig {
         }
         self.until("the node leads", |rig| rig.leader(shard.0) == Some(node))
             .await;
+        self.established_leader(shard).await;
     }
 
     /// Waits until `holds` returns true. A timeout shows the status of every shard on every node.
