@@ -12,6 +12,7 @@ import yaml
 
 from rig import ROOT, chart, llm_d, pages, processes, release, tools, web
 from rig.background import repeating
+from rig.gateway import PATIENT
 from rig.istio import RECORDING, Istio, apply_envoy_filter, istiod_inputs
 from rig.kubernetes import PATIENCE, Kubernetes, has_condition
 from rig.processes import until
@@ -24,6 +25,7 @@ pytestmark = [
 GUIDE = "docs/router/kubernetes-gateway.md"
 NAMESPACE = chart.NAMESPACE
 GATEWAY = "inference-gateway"
+NODES = "app.kubernetes.io/name=kvindex,app.kubernetes.io/instance=kvindex"
 PICKERS = "app.kubernetes.io/name=kvindex-picker"
 ENGINES = 3
 
@@ -85,6 +87,7 @@ class Site:
         values = yaml.safe_load((chart.CHART / "examples/picker.yaml").read_text())
         values["picker"] |= yaml.safe_load(pages.code_blocks(step, "yaml")[0])["picker"]
         values["picker"]["gateways"][0] |= gateway_fields
+        values["picker"]["extraArgs"] = list(PATIENT)
         (self.folder / "picker.yaml").write_text(yaml.safe_dump(values))
         self.shell(pages.code_blocks(step, "sh")[0])
         self.wait_for_pickers()
@@ -128,10 +131,25 @@ class Site:
         assert response.status == 200, text
         return json.loads(text)["usage"]["prompt_tokens_details"]["cached_tokens"]
 
-    def repeat_hits(self, chat, headers):
-        """Sends a new chat twice. Returns whether the second request found it cached."""
-        assert self.cached_tokens(chat, headers) < 32
-        return self.cached_tokens(chat, headers) >= 3000
+    def wait_for_final_leaders(self):
+        """A new cluster spreads its shards once it gets events. A prompt that is repeated during a handover may miss."""
+
+        def each_node_leads_a_shard():
+            self.status()
+            pods = self.kubernetes.pods(NODES, NAMESPACE)
+            addresses = [f"{pod['status']['podIP']}:9592" for pod in pods]
+            led = [web.metric(each, "kvindex_shard_led") for each in addresses]
+            return led == [1, 1, 1]
+
+        until("each node leads a shard", each_node_leads_a_shard, PATIENCE)
+
+    def assert_new_chats_hit(self, model="simulated", headers=None):
+        """Sends six chats twice each. Chance explains six hits once in 729 runs."""
+        self.wait_for_final_leaders()
+        for _ in range(6):
+            chat = new_chat(model=model)
+            assert self.cached_tokens(chat, headers) < 32
+            assert self.cached_tokens(chat, headers) >= 3000
 
     def wait_for_status(self, status):
         """istiod needs a moment to configure the gateway."""
@@ -141,6 +159,7 @@ class Site:
 
     def assert_cache_hit(self):
         """Step 4."""
+        self.wait_for_final_leaders()
         requests, logs, _ = commands(GUIDE, "4. Check the picks")
         first, second = map(json.loads, self.shell(requests).splitlines())
         assert first["cached"] < 32
@@ -149,8 +168,9 @@ class Site:
         def logged_picks():
             lines = self.shell(logs, check=False).splitlines()
             fields = [json.loads(line)["fields"] for line in lines]
-            return [(each.get("reason"), each.get("matched")) for each in fields]
+            return [(each.get("reason"), each.get("cached_tokens")) for each in fields]
 
+        # The field `matched` is an estimate if the second request overtakes the first one's events.
         hit = "best_match", second["cached"]
         until("the log has the pick", lambda: hit in logged_picks())
 
@@ -315,13 +335,7 @@ def test_a_second_model_behind_the_same_gateway_gets_hits(release_files):
             ),
             PATIENCE,
         )
-        # On a busy machine, a picker may choose without its node. Chance explains six hits once in 729 tries.
-        until(
-            f"six prompts of {model} hit in a row",
-            lambda model=model, headers=headers: all(
-                site.repeat_hits(new_chat(model=model), headers) for _ in range(6)
-            ),
-        )
+        site.assert_new_chats_hit(model, headers)
 
 
 @pytest.mark.needs(llm_d.SOURCES)
@@ -340,10 +354,10 @@ def test_the_pickers_take_over_from_llm_d_and_its_chart_can_still_be_upgraded(
     }
     llm_d_release = f"llama {llm_d.gateway_chart()} -n {NAMESPACE} -f -"
     site.shell(f"helm install {llm_d_release}", input=json.dumps(values))
-    small = "requests: {cpu: 100m, memory: 256Mi}"
+    small = {"resources": {"requests": {"cpu": "100m", "memory": "256Mi"}}}
     site.shell(
         f"helm install kvindex deploy/helm/kvindex -n {NAMESPACE} --set image.repository=kvindex -f -",
-        input=f"{{resources: {{{small}}}, picker: {{resources: {{{small}}}}}}}",
+        input=json.dumps(small | {"picker": small | {"extraArgs": PATIENT}}),
     )
     site.wait_for_status(200)
 
@@ -357,7 +371,7 @@ def test_the_pickers_take_over_from_llm_d_and_its_chart_can_still_be_upgraded(
     site.assert_cache_hit()
 
     site.shell(f"helm upgrade {llm_d_release}", input=json.dumps(values))
-    site.assert_cache_hit()
+    site.assert_new_chats_hit()
 
     site.upgrade("picker.enabled=false")
     until("the pickers are gone", lambda: not site.pickers(), PATIENCE)
