@@ -11,7 +11,7 @@ from collections import Counter
 
 import pytest
 
-from rig import ROOT, llm_d, pages, processes, release, tools, web
+from rig import ROOT, certificates, llm_d, pages, processes, release, tools, web
 from rig.background import repeating
 from rig.chart import NAMESPACE
 from rig.engines import CHAT, MODEL, Vllm
@@ -42,8 +42,14 @@ LLM_D_VALUES = {
             "replicas": 2,
             "haMode": "all-active",
             "resources": SMALL,
-            # Two engines need over a core to answer a scrape every 50 ms.
-            "flags": {"refresh-metrics-interval": "1s"},
+            "flags": {
+                # Two engines need over a core to answer a scrape every 50 ms.
+                "refresh-metrics-interval": "1s",
+                # Without a certificate, a picker is ready before it listens; see the guide's limits.
+                "cert-path": "/tls",
+            },
+            "volumes": [{"name": "tls", "secret": {"secretName": "picker-tls"}}],
+            "volumeMounts": [{"name": "tls", "mountPath": "/tls"}],
         },
     }
 }
@@ -83,6 +89,10 @@ class Site:
             "SELECTOR": "app=vllm",
             "REGISTRY": REGISTRY,
         }
+        certificates.issue(self.folder / "tls", "127.0.0.1")
+        self.shell(
+            f"kubectl -n {NAMESPACE} create secret tls picker-tls --cert tls/tls.crt --key tls/tls.key"
+        )
         self.shell(
             f"helm install RELEASE LLM_D_CHART -n {NAMESPACE} --values -",
             input=json.dumps(LLM_D_VALUES),
