@@ -322,10 +322,10 @@ fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
         (
             queries,
             "A few moves are the price of an even load, and requests that arrive together cannot match each other. If \
-             there are many, the router may give matches too little weight, get the answers too late, ask about another \
-             prompt than the engine sees, or omit the header x-data-parallel-rank. Or the engines' event endpoints are \
-             swapped, or engines that only decode lack --role decode. Send a new prompt to one engine, and see which \
-             worker `kvindex match --request FILE` names.",
+             there are many, perhaps the router ignores the answers, weighs them too little, or gets them after its \
+             timeout. It may also use another tokenizer or chat template than the engine, or omit the header \
+             x-data-parallel-rank. Or a worker has another engine's event endpoint, or engines that only decode lack \
+             --role decode. Send a new prompt to one engine, and see which worker `kvindex match --request FILE` names.",
         )
     };
     Some(HitFinding {

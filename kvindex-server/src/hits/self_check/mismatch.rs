@@ -205,7 +205,7 @@ impl Period {
             message += " Reports say that engines served some of them.";
         }
         ModelVerdict {
-            missing_prompts: (self.missing > 0).then_some(message),
+            missing_prompts: (self.missing > 0).then(|| format!("{message} {REMEDY}")),
             ..ModelVerdict::default()
         }
     }

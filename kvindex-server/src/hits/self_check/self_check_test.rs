@@ -419,6 +419,7 @@ fn below_the_alarm_every_fleet_gets_the_count_and_the_same_causes() {
                 "model's name",
                 "another prompt",
                 "from token ",
+                "chat template",
             ] {
                 assert!(count.contains(cause), "{count}");
             }
