@@ -283,3 +283,41 @@ fn stream_problem(
             .then(|| EngineProblem::error(message, REGISTER_AGAIN))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_core::command::GapPolicy;
+    use kvindex_core::{DpRank, EngineKind};
+    use kvindex_engines::workers::{RawWorker, UnseenRank};
+
+    /// An encoder has no prefix cache, and no flag gives it one.
+    #[test]
+    fn only_an_engine_with_events_is_told_to_enable_prefix_caching() {
+        let reported = EngineDescription {
+            kind: Some(EngineKind::Vllm),
+            caches_prefixes: Some(false),
+            ..EngineDescription::default()
+        };
+        for (endpoint, expected) in [("tcp://10.0.0.1:5557", true), ("", false)] {
+            let raw = RawWorker {
+                worker_id: "w".into(),
+                model: "m".into(),
+                address: Some("10.0.0.1:8000".into()),
+                endpoint: endpoint.into(),
+                ..RawWorker::default()
+            };
+            let mut worker = raw.check(GapPolicy::default()).unwrap();
+            if endpoint.is_empty() {
+                worker.unseen_ranks.push(UnseenRank {
+                    dp_rank: DpRank(0),
+                    withheld: None,
+                });
+            }
+            let is_told = missing_flags(&worker, &reported)
+                .iter()
+                .any(|problem| problem.message == "prefix caching is off");
+            assert_eq!(is_told, expected, "endpoint {endpoint:?}");
+        }
+    }
+}

@@ -107,3 +107,22 @@ impl Router for ExampleRouter<'_> {
         std::mem::take(&mut self.routed)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fails if the example's cost changes. Then change this port too, and run `capacity` again.
+    #[test]
+    fn example_still_has_this_cost() {
+        let source = include_str!("../../../../python/examples/policy.py");
+        for statement in [
+            &format!("BASE_TOKENS = {BASE_TOKENS}\n"),
+            "cost = (uncached + BASE_TOKENS) * (engine.in_flight + 1)\n",
+            &format!("cost *= random.uniform(1, {})\n", 1.0 + JITTER),
+            "cost /= max(missed_rounds - 1, 1)\n",
+        ] {
+            assert!(source.contains(statement), "{statement}");
+        }
+    }
+}
