@@ -122,7 +122,7 @@ impl GatewayStatus {
         self.ended.metrics.register(&mut registry);
         registry.register(
             "lost_reports",
-            "Requests that were reported to no node, and that the nodes' screens therefore lack",
+            "Requests that were reported to no node, and that the nodes' status pages therefore lack",
             ConstCounter::new(self.ended.reports.lost_reports()),
         );
         for (name, help, counts) in [
