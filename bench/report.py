@@ -494,11 +494,11 @@ def capacity_plot(rows):
     top = 66
     row_height = 26
     fleets = [
-        row for row in rows if row["trace"] == AGENT_TRACE and row["engines"] == 8
+        row for row in rows if row["trace"] == AGENT_TRACE and row["engines"] == 32
     ]
     pixels_per_engine = 2 * min(row[name] for row in fleets for name in names)
 
-    title = "Engines per 100 coding agents; fewer is better. Simulated, with 8 engines and 4 router replicas."
+    title = "Engines per 100 coding agents; fewer is better. Simulated, with 32 engines and 4 router replicas."
     parts = [label(10, 22, title)]
     for number, text in enumerate(names.values()):
         y = top + row_height * number
