@@ -3,7 +3,7 @@
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.replicas > router/bench/arena/results/replicas.json
 
-Takes about 50 minutes. The engines are real vLLM servers whose forward pass is a sleep.
+Takes about 90 minutes. The engines are real vLLM servers whose forward pass is a sleep.
 
 A run is one load with one router and one seed. It starts with empty caches, and passes through several phases with the
 same clients. Each run is added to a file when it ends, so the same command resumes after an interruption.
@@ -24,11 +24,13 @@ from rig import processes, tools
 from router.bench.arena import loads
 from router.bench.arena.loads import Client, Fleet, SharedDocuments, ask_briefly
 from router.bench.arena.routers import (
+    KEY_HEADER,
     PEERS,
     HashingEnvoy,
     Kvindex,
     MatchExample,
     Router,
+    StickyTable,
 )
 from router.bench.arena.runs import (
     Case,
@@ -83,7 +85,8 @@ ROUTERS_RESTARTED = Phase("after the routers restart", 100)
 BYPASS = Phase("30 % bypass the router", 200, bypass=0.3)
 ENGINE_RESTARTED = Phase("after an engine restarts", 200)
 DISRUPTIONS = ROUTERS_RESTARTED, BYPASS
-PHASES = STEADY, *DISRUPTIONS, ENGINE_RESTARTED
+LATER_PHASES = *DISRUPTIONS, ENGINE_RESTARTED
+PHASES = STEADY, *LATER_PHASES
 
 
 @dataclass(frozen=True)
@@ -97,7 +100,8 @@ class Entry:
 
 
 ONE_SMG = "one SMG"
-SESSION_HASH = "4 Envoys that hash the session id"
+HASH = "4 Envoys that hash a key"
+TABLE = "4 HAProxies with a sticky table"
 EXAMPLE = "4 example routers on Match"
 OWN = "4 kvindex routers"
 OWN_WITHOUT_EVENTS = "4 kvindex routers, no events"
@@ -110,27 +114,33 @@ SEPARATE_SMGS = {
     "4 SMGs": Entry(replace(SMG, replicas=REPLICAS)),
     "4 SMGs with their mesh": Entry(replace(SMG, replicas=REPLICAS, has_mesh=True)),
 }
+BY_SESSION = {"replicas": REPLICAS}
+# Requests about documents have no session id. KubeAI's `PrefixHash` uses this key by default.
+BY_DOCUMENT = {"replicas": REPLICAS, "message_characters": 100}
 ENTRIES = {
     AGENTS: {
         ONE_SMG: Entry(SMG, DISRUPTIONS),
         **SEPARATE_SMGS,
-        SESSION_HASH: Entry(
-            HashingEnvoy(bound=200, replicas=REPLICAS), (*DISRUPTIONS, ENGINE_RESTARTED)
-        ),
+        HASH: Entry(HashingEnvoy(bound=200, **BY_SESSION), LATER_PHASES),
+        TABLE: Entry(StickyTable(expiry="30m", **BY_SESSION), LATER_PHASES),
         OWN_WITHOUT_EVENTS: Entry(KVINDEX, DISRUPTIONS, has_events=False),
         OWN: Entry(KVINDEX, DISRUPTIONS),
-        EXAMPLE: Entry(MATCH, (*DISRUPTIONS, ENGINE_RESTARTED)),
+        EXAMPLE: Entry(MATCH, LATER_PHASES),
     },
     TIGHT: {
-        SESSION_HASH: Entry(HashingEnvoy(bound=125, replicas=REPLICAS)),
+        ONE_SMG: Entry(SMG),
+        **SEPARATE_SMGS,
+        HASH: Entry(HashingEnvoy(bound=125, **BY_SESSION)),
+        TABLE: Entry(StickyTable(expiry="10s", **BY_SESSION)),
+        OWN_WITHOUT_EVENTS: Entry(KVINDEX, has_events=False),
         EXAMPLE: Entry(MATCH),
     },
     DOCUMENTS: {
         ONE_SMG: Entry(SMG),
         **SEPARATE_SMGS,
-        "4 Envoys that hash the first bytes": Entry(
-            HashingEnvoy(bound=150, prefix_bytes=16_500, replicas=REPLICAS)
-        ),
+        HASH: Entry(HashingEnvoy(bound=200, **BY_DOCUMENT)),
+        TABLE: Entry(StickyTable(expiry="30m", **BY_DOCUMENT)),
+        OWN_WITHOUT_EVENTS: Entry(KVINDEX, has_events=False),
         EXAMPLE: Entry(MATCH),
     },
 }
@@ -196,7 +206,7 @@ class Run:
             return [answer for answers in by_client for answer in answers]
 
     def _headers(self, session, messages):
-        session_id = {"x-session-id": session} if self._names_sessions else {}
+        session_id = {KEY_HEADER: session} if self._names_sessions else {}
         return session_id | self._router.headers(messages)
 
     def _use(self, addresses):
@@ -308,7 +318,7 @@ def cells_for(runs, load, phase, seeds):
 
 
 def print_summary(runs, cases, seeds):
-    tables = {"best rival": [], "one router": [], "events": []}
+    tables = {"best rival": [], "hashing": [], "one router": [], "events": []}
     for load in LOADS:
         for phase in PHASES:
             cells = cells_for(runs, load, phase, seeds)
@@ -325,6 +335,8 @@ def print_summary(runs, cases, seeds):
             for table, router, rival in (
                 ("best rival", EXAMPLE, best.router),
                 ("best rival", OWN, best.router),
+                ("best rival", OWN_WITHOUT_EVENTS, best.router),
+                ("hashing", EXAMPLE, HASH),
                 ("one router", EXAMPLE, ONE_SMG),
                 ("events", OWN, OWN_WITHOUT_EVENTS),
             ):

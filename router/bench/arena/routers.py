@@ -5,6 +5,8 @@ Peers are installed from their makers' wheels. llm-d's picker has none, and is b
 
 import hashlib
 import json
+import re
+import socket
 import sys
 import time
 import zlib
@@ -23,8 +25,11 @@ from rig.processes import ports, until
 
 SMG = tools.Tool("smg", wheels=("smg==1.13.0",))
 VLLM_ROUTER = tools.Tool("vllm-router", wheels=("vllm-router==0.1.17",))
+HAPROXY = tools.Tool("haproxy", debian=("haproxy",))
 # The time in which the members of SMG's mesh find each other.
 MESH_SETTLE_SECONDS = 10
+# The header with a request's key, for the balancers that do not read the body.
+KEY_HEADER = "x-session-id"
 DYNAMO_WORKER = Path(__file__).with_name("dynamo_worker.py")
 
 
@@ -159,27 +164,32 @@ def smg(flags=""):
     return SglangFork(SMG, arguments, "/readiness")
 
 
-@dataclass(frozen=True)
-class HashingEnvoy(Router):
-    """Replicas of Envoy with Maglev hashing of the session id, or of the prompt's first bytes.
+@dataclass(frozen=True, kw_only=True)
+class KeyedBalancer(Router):
+    """A load balancer that routes by a key: the session id, or the start of the first user message."""
 
-    The client hashes those bytes, so Envoy need not read the body.
-    """
+    # If set, the key is a hash of so many characters. The client computes it, so the balancer need not read the body.
+    message_characters: int | None = None
+    replicas: int = 1
+
+    def headers(self, messages):
+        if not self.message_characters:
+            return {}
+        first = next(message for message in messages if message["role"] == "user")
+        start = first["content"][: self.message_characters]
+        return {KEY_HEADER: str(zlib.crc32(start.encode()))}
+
+
+@dataclass(frozen=True, kw_only=True)
+class HashingEnvoy(KeyedBalancer):
+    """Replicas of Envoy with Maglev hashing of the key."""
 
     # Envoy's `hash_balance_factor`: an engine may have this percentage of the mean load. None is no bound.
     bound: int | None
-    prefix_bytes: int | None = None
-    replicas: int = 1
 
     def install(self):
         tools.ENVOY.install()
         return tools.ENVOY.folder.name
-
-    def headers(self, messages):
-        if not self.prefix_bytes:
-            return {}
-        text = "".join(message["content"] for message in messages).encode()
-        return {"x-prefix-hash": str(zlib.crc32(text[: self.prefix_bytes]))}
 
     def start(self, engines, fleet):
         return [self._start_replica(engines) for _ in range(self.replicas)]
@@ -201,8 +211,7 @@ class HashingEnvoy(Router):
         return address
 
     def _listener(self, port):
-        header = "x-prefix-hash" if self.prefix_bytes else "x-session-id"
-        hash_policy = [{"header": {"header_name": header}}]
+        hash_policy = [{"header": {"header_name": KEY_HEADER}}]
         action = {"cluster": "engines", "timeout": "0s", "hash_policy": hash_policy}
         route = {"match": {"prefix": "/"}, "route": action}
         host = {"name": "engines", "domains": ["*"], "routes": [route]}
@@ -229,6 +238,105 @@ class HashingEnvoy(Router):
             "common_http_protocol_options": http,
             "load_assignment": gateway.assignment("engines", addresses),
         }
+
+
+class Haproxy:
+    """One of several HAProxies, which exchange the entries of their table on `peer_ports`."""
+
+    def __init__(self, peer_port, peer_ports, engines, expiry):
+        self.address = f"127.0.0.1:{next(ports)}"
+        self._name = f"haproxy-{peer_port}"
+        self._admin_port = next(ports)
+        lines = [
+            "global",
+            "nbthread 1",
+            "maxconn 256",
+            f"stats socket ipv4@127.0.0.1:{self._admin_port}",
+            "peers replicas",
+            *(f"peer haproxy-{port} 127.0.0.1:{port}" for port in peer_ports),
+            "listen engines",
+            f"bind {self.address}",
+            "mode http",
+            # vLLM closes a connection that is idle for 5 s, and a request that meets the close would fail.
+            "option http-server-close",
+            # By default, HAProxy holds small chunks back to merge them, which delays the first token.
+            "option http-no-delay",
+            "timeout connect 5s",
+            "timeout client 10m",
+            "timeout server 10m",
+            "balance leastconn",
+            f"stick-table type string len 64 size 100k expire {expiry} peers replicas",
+            f"stick on req.hdr({KEY_HEADER})",
+            *(f"server engine-{engine.port} {engine.address}" for engine in engines),
+        ]
+        self._config = processes.folder() / f"{self._name}.cfg"
+        self._config.write_text("\n".join(lines) + "\n")
+        self._start()
+
+    def _start(self):
+        self._process = processes.start(
+            self._name,
+            HAPROXY / "usr/sbin/haproxy",
+            *("-db", "-L", self._name, "-f", self._config),
+            env={"LD_LIBRARY_PATH": HAPROXY.library_path},
+        )
+        until(
+            "HAProxy listens",
+            lambda: web.call(self.address, "/version"),
+            process=self._process,
+        )
+
+    def restart(self):
+        processes.kill(self._process)
+        self._start()
+
+    def keys(self):
+        """Returns the keys in this replica's table."""
+        with socket.create_connection(("127.0.0.1", self._admin_port)) as admin:
+            admin.sendall(b"show table engines\n")
+            return set(re.findall(r"key=(\S+) use=", admin.makefile().read()))
+
+
+@dataclass(frozen=True, kw_only=True)
+class StickyTable(KeyedBalancer):
+    """Replicas of HAProxy that share a table from key to engine. A new key goes to the engine with the fewest requests."""
+
+    # An entry is dropped when its key has not been seen for so long, in HAProxy's format.
+    expiry: str
+    # Maps the address of each replica to it.
+    _proxies: ClassVar[dict] = {}
+
+    def install(self):
+        HAPROXY.install()
+        return HAPROXY.folder.name
+
+    def start(self, engines, fleet):
+        peer_ports = [next(ports) for _ in range(self.replicas)]
+        proxies = [
+            Haproxy(port, peer_ports, engines, self.expiry) for port in peer_ports
+        ]
+        self._proxies.update({proxy.address: proxy for proxy in proxies})
+
+        def share_keys():
+            for proxy in proxies:
+                web.call(proxy.address, "/version", headers={KEY_HEADER: proxy.address})
+            sent = {proxy.address for proxy in proxies}
+            return all(sent <= proxy.keys() for proxy in proxies)
+
+        until("the HAProxies share their table", share_keys)
+        return [proxy.address for proxy in proxies]
+
+    def restart(self, addresses, engines, fleet):
+        """Restarts one replica at a time, because only its peers can give it the table again."""
+        proxies = [self._proxies[address] for address in addresses]
+
+        def have_equal_tables():
+            return all(proxy.keys() == proxies[0].keys() for proxy in proxies)
+
+        for proxy in proxies:
+            proxy.restart()
+            until("the new HAProxy has the table", have_equal_tables)
+        return addresses
 
 
 @dataclass(frozen=True)
