@@ -165,14 +165,22 @@ class Site:
         assert first["cached"] < 32
         assert second["cached"] >= second["prompt"] - 16
 
-        def logged_picks():
+        def best_matches():
             lines = self.shell(logs, check=False).splitlines()
             fields = [json.loads(line)["fields"] for line in lines]
-            return [(each.get("reason"), each.get("cached_tokens")) for each in fields]
+            return [
+                each["matched"]
+                for each in fields
+                if each.get("reason") == "best_match"
+                and each.get("cached_tokens") == second["cached"]
+            ]
 
-        # The field `matched` is an estimate if the second request overtakes the first one's events.
-        hit = "best_match", second["cached"]
-        until("the log has the pick", lambda: hit in logged_picks())
+        # If the second request overtakes the first one's events, its match is an estimate, one block short.
+        expected = second["cached"], second["cached"] - 16
+        until(
+            "the log has the pick",
+            lambda: any(matched in expected for matched in best_matches()),
+        )
 
     @contextlib.contextmanager
     def requests_flowing(self):
