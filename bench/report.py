@@ -225,28 +225,29 @@ def capacity_rows():
 
 
 def replica_rows():
-    tables = load("replicas.json")["tables"]
     situations = {
         "chats with session ids": "agents, steady",
         "the same with tight caches": "agents with tight caches, steady",
         "RAG on shared documents": "shared documents, steady",
     }
-    # Maps each title to a pattern for the router's name in the results.
+    # Maps each title to the router's name in the results.
     routers = {
-        "one cache-aware router (SMG)": "one SMG",
-        "4 replicas of it": "4 SMGs",
-        "4 replicas that share their state (SMG's mesh)": "4 SMGs with their mesh",
-        "4 Envoys that hash the session id or the first bytes": "4 Envoys .*",
-        "**4 replicas that query kvindex**": "4 example routers on Match",
+        "one SMG, a router that remembers": "one SMG",
+        "4 SMGs that share nothing": "4 SMGs",
+        "4 SMGs that share their memory (SMG's mesh)": "4 SMGs with their mesh",
+        "4 Envoys that hash a key": "4 Envoys that hash a key",
+        "4 HAProxies that share a sticky table": "4 HAProxies with a sticky table",
+        "**4 example routers that query kvindex**": "4 example routers on Match",
+        "4 kvindex routers": "4 kvindex routers",
+        "4 kvindex routers, without events": "4 kvindex routers, no events",
     }
-    for title, name in routers.items():
+    for title, router in routers.items():
         row = {"hit rate, and mean TTFT": title}
         for column, situation in situations.items():
-            row[column] = "not run"
-            for result in tables[situation]:
-                if re.fullmatch(name, result["router"]):
-                    hit_rate = result["hit rate, %"]
-                    row[column] = f"{hit_rate:.0f} %, {result['mean TTFT, s']:.2f} s"
+            result = find_row("replicas.json", situation, {"router": router})
+            row[column] = (
+                f"{result['hit rate, %']:.0f} %, {result['mean TTFT, s']:.2f} s"
+            )
         yield row
 
 

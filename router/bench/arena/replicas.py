@@ -133,6 +133,7 @@ ENTRIES = {
         HASH: Entry(HashingEnvoy(bound=125, **BY_SESSION)),
         TABLE: Entry(StickyTable(expiry="10s", **BY_SESSION)),
         OWN_WITHOUT_EVENTS: Entry(KVINDEX, has_events=False),
+        OWN: Entry(KVINDEX),
         EXAMPLE: Entry(MATCH),
     },
     DOCUMENTS: {
@@ -141,6 +142,7 @@ ENTRIES = {
         HASH: Entry(HashingEnvoy(bound=200, **BY_DOCUMENT)),
         TABLE: Entry(StickyTable(expiry="30m", **BY_DOCUMENT)),
         OWN_WITHOUT_EVENTS: Entry(KVINDEX, has_events=False),
+        OWN: Entry(KVINDEX),
         EXAMPLE: Entry(MATCH),
     },
 }
