@@ -13,14 +13,14 @@ fi
 export CI=true
 
 # The groups together are all steps, with the cheap ones first.
-lints=(format dependencies clippy rustdoc api packages)
+lints=(format released dependencies clippy rustdoc api packages)
 rust=(build generated demo benchmarks tests other_tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
 engines=(e2e-engines e2e-late_join e2e-readme e2e-fleets e2e-stores)
 # These files need a second build, many engines or long waits, which do not fit into a run on two slow cores. They run
 # if they are named, if .ci/check selects them, and in .ci/nightly.
 long=(e2e-game_day e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade e2e-growth e2e-request_log
-    e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart e2e-llm_d_simulator e2e-life_cycle e2e-models)
+    e2e-released e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart e2e-llm_d_simulator e2e-life_cycle e2e-models)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"
@@ -55,6 +55,15 @@ generate_protocol() {
     target/codegen/debug/kvindex-codegen "$1"
 }
 
+# Checks the Python files that have type annotations. The Python client has its own check, in test_python_client.py.
+check_types() {
+    local folder
+    folder="$(testing/e2e/python -m rig.tools install mypy)"
+    testing/e2e/python -c 'import sys; sys.path.append(sys.argv.pop(1)); from mypy.main import main; main()' "$folder" \
+        --strict --allow-untyped-calls --follow-imports=silent --ignore-missing-imports --cache-dir=target/mypy \
+        .ci/released.py testing/e2e/rig/stored.py
+}
+
 run_e2e_file() {
     case "$1" in
     fronts) pytest test_engines.py -m fronts ;;
@@ -71,7 +80,13 @@ step_format() {
     done
     testing/e2e/python -m ruff format --check || status=1
     testing/e2e/python -m ruff check || status=1
+    check_types || status=1
     [ "$status" -eq 0 ] || fail "To format all files, run: .ci/check --write"
+}
+
+# Fails if a change breaks released data or APIs unnoticed.
+step_released() {
+    testing/e2e/python .ci/released.py
 }
 
 step_dependencies() {

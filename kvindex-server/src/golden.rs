@@ -2,7 +2,7 @@
 //! the first release.
 //!
 //! A new field with `#[serde(default)]` needs no new file: give it its default in the examples. A
-//! new kind of message needs a new file, so run the test with `KVINDEX_WRITE_GOLDEN=1`.
+//! new kind of message needs a file with a new name, which `KVINDEX_WRITE_GOLDEN=1` writes.
 
 use kvindex_core::internal::replication::{decode_response, encode_response};
 use rmpv::Value;

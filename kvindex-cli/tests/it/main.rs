@@ -30,6 +30,7 @@ mod round_trip;
 mod router;
 mod router_with_node;
 mod serve;
+mod stored_data;
 mod tls;
 mod token;
 mod traces;

@@ -1,5 +1,5 @@
-//! Golden files of the messages between nodes and of a shard's snapshot. For a new version, set
-//! `KVINDEX_WRITE_GOLDEN=1` to write new files, and keep the old ones.
+//! Golden files of the messages between nodes, of a shard's snapshot and of the log's files. For a
+//! new version, set `KVINDEX_WRITE_GOLDEN=1` to write new files, and keep the old ones.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::{EntryPayload, Membership};
@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster_id::ClusterId;
 use super::ids::{NodeAddress, NodeId, NodeIdentity, ShardId};
+use super::log_store::{LogBackend, LogChange, SegmentBackend, StateField};
 use super::protocol::envelope::{
     Envelope, ReceivedRequest, Refusal, ShardSender, decode_response, encode_response,
 };
@@ -272,4 +273,58 @@ async fn damaged_foreign_and_newer_snapshots_are_refused() {
     assert!(
         error.contains("has format version 9, this program reads up to 1: upgrade this node first")
     );
+}
+
+/// Commits each kind of change, and closes the log.
+async fn write_log(log: impl LogBackend) {
+    let shard = ShardId(258);
+    let append = |index: u64| LogChange::Append {
+        shard,
+        index,
+        record: format!("entry {index}").into(),
+    };
+    let set = |field: StateField| LogChange::SetField {
+        shard,
+        field,
+        record: format!("{field:?}").into(),
+    };
+    let remove = LogChange::Remove {
+        shard,
+        first: 1,
+        last: 2,
+    };
+    let first = vec![set(StateField::Vote), append(1), append(2), append(3)];
+    let second = vec![remove, set(StateField::Committed), set(StateField::Purged)];
+    for changes in [first, second] {
+        log.commit(changes).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn segment_log_version_1() {
+    let folder = kvindex_testkit::temp_dir();
+    write_log(SegmentBackend::open(folder.path()).unwrap()).await;
+    for (file, name) in [
+        ("log-store", "log-marker-v1.txt"),
+        ("commits", "commit-counter-v1.bin"),
+        ("segments/00000000000000000001.segment", "segment-v1.bin"),
+    ] {
+        golden(name, &std::fs::read(folder.path().join(file)).unwrap());
+    }
+}
+
+/// sled's own files differ from run to run, so this compares its keys and values.
+#[cfg(feature = "sled")]
+#[tokio::test]
+async fn sled_log_version_1() {
+    let folder = kvindex_testkit::temp_dir();
+    write_log(super::log_store::SledBackend::open(folder.path()).unwrap()).await;
+    let open = || sled::open(folder.path().join("sled"));
+    let database = kvindex_testkit::wait::until_blocking("sled has released its lock", open);
+    let line = |pair: sled::Result<(sled::IVec, sled::IVec)>| {
+        let (key, value) = pair.unwrap();
+        format!("{} = {}\n", key.escape_ascii(), value.escape_ascii())
+    };
+    let lines: String = database.iter().map(line).collect();
+    golden("sled-keys-v1.txt", lines.as_bytes());
 }

@@ -316,6 +316,9 @@ async fn restart_restores_the_index_from_snapshots_and_log() {
 async fn start_is_refused_with_another_identity_or_number_of_shards() {
     let directory = kvindex_testkit::temp_dir();
     restart_on_disk(directory.path()).await.shutdown().await;
+    // Released programs have written this text, and compare it.
+    let stored = std::fs::read_to_string(directory.path().join("identity")).unwrap();
+    assert_eq!(stored, "node 1 of cluster 7 with 2 shards\n");
     let other_cluster = NodeIdentity {
         cluster: ClusterId(8),
         ..identity(1)

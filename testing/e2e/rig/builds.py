@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from rig import ROOT, TARGET, processes
+from rig import ROOT, TARGET, processes, tools
 
 # With an example among the targets, the dependencies have the features of the tests' build, and are reused.
 BUILD = "cargo build --offline --locked --workspace --bin kvindex --example follow"
@@ -33,3 +33,13 @@ def build(name, *flags, env=None):
     command = [*BUILD.split(), "--target-dir", folder, "--config", shared, *flags]
     processes.run(*command, env=env, cwd=ROOT, timeout=3600)
     return folder / "debug/kvindex"
+
+
+def released_source():
+    """Returns the folder with the files of the released commit. Needs `tools.RELEASED`."""
+    return tools.RELEASED / "source"
+
+
+def released():
+    """Returns the path of the released commit's statically linked binary. Needs `tools.RELEASED`."""
+    return tools.RELEASED / "kvindex"

@@ -19,7 +19,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from rig import CACHE
+from rig import CACHE, ROOT
 
 LOCKS = Path(__file__).parents[1] / "locks"
 UV = Path(sys.executable).with_name("uv")
@@ -240,6 +240,26 @@ class GoProgram(Tool):
         self._run(GO / "bin/go", "install", self.package, env=env)
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class EarlierBuild(Tool):
+    """A commit of this repository: its files in `source`, and its statically linked binary `kvindex`."""
+
+    commit: str
+
+    def _fill_folder(self):
+        super()._fill_folder()
+        archive = self / "source.tar"
+        self._run("git", "archive", "--output", archive, self.commit, cwd=ROOT)
+        shutil.unpack_archive(archive, self / "source", filter="data")
+        archive.unlink()
+        wrapper = Path(__file__).with_name("link-statically")
+        env = os.environ | {"RUSTC_WRAPPER": str(wrapper), "CARGO_INCREMENTAL": "0"}
+        build = ["cargo", "build", "--locked", "--bin", "kvindex"]
+        self._run(*build, "--target-dir", self / "target", cwd=self / "source", env=env)
+        (self / "target/debug/kvindex").rename(self / "kvindex")
+        shutil.rmtree(self / "target")
+
+
 @dataclasses.dataclass(frozen=True)
 class Provided:
     """A program or files that no package registry has. An environment variable gives the path."""
@@ -278,6 +298,9 @@ CRDS = Provided(
     "the CRD files or folders of the Gateway API, its Inference Extension and Istio",
 )
 LLM_D_SIMULATOR = Provided("SIM", "the path of llm-d-inference-sim")
+
+# The program that defines version 1 of the stored data.
+RELEASED = EarlierBuild("released", commit="fcec599d")
 
 BUF = Tool("buf", conda=("buf=1.66",))
 CARGO_DENY = Tool("cargo-deny", conda=("cargo-deny=0.19",))

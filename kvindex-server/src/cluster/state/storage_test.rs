@@ -5,8 +5,9 @@ use std::fs;
 use tempfile::TempDir;
 
 use kvindex_core::internal::replication::log_store::{BackendKind, LogError};
-use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity};
+use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, NodeIdentity};
 
+use super::directory::KnownNode;
 use super::identity::{IdentityError, NodeRecord};
 use super::storage::{DataDirectory, NodeStorage};
 
@@ -33,6 +34,26 @@ fn join_as(storage: &DataDirectory, node: u64) {
     storage.create(&record(node)).unwrap();
     storage.logs().unwrap();
     storage.snapshots().unwrap();
+}
+
+#[test]
+fn identity_file_version_1() {
+    let folder = kvindex_testkit::temp_dir();
+    let storage = directory(&folder);
+    let founder = KnownNode {
+        address: NodeAddress {
+            peer: "node-2:9591".into(),
+            public: "node-2:9590".into(),
+        },
+        nonce: 7,
+        voter: true,
+    };
+    let mut founding = record(2);
+    founding.founders.insert(NodeId(2), founder);
+    storage.create(&founding).unwrap();
+    let written = fs::read(folder.path().join("node.json")).unwrap();
+    assert_eq!(written, crate::golden::file("node-v1.json", &written));
+    assert_eq!(storage.load().unwrap(), Some(founding));
 }
 
 #[test]

@@ -1,0 +1,90 @@
+"""Fails if a file of released data has changed, or if an item has left a public API without an upgrade step.
+
+Both checks compare the working tree with earlier commits, so they need the repository's history.
+"""
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+RELEASED = "fcec599d"
+# Data of released versions. A file keeps the content that it had at RELEASED, or when it was added.
+FROZEN = [
+    ":(glob)*/tests/golden/*-v1.*",
+    "testing/stored/v0",
+    "testing/stored/v1",
+]
+LISTINGS = "testing/public-api"
+
+
+def git(*arguments: str) -> str:
+    done = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True)
+    if done.returncode != 0:
+        sys.exit(
+            f"git {arguments[0]} failed: {done.stderr.strip()}\n"
+            "This check needs a clone with its history. Run: git fetch --unshallow"
+        )
+    return done.stdout
+
+
+def changed_data() -> Iterator[str]:
+    """Yields a message for each frozen file that was changed or deleted."""
+    since = f"{RELEASED}..HEAD"
+    adding = ["--diff-filter=A", "--no-renames", "--format=%h"]
+    additions = git("log", *adding, since, "--", *FROZEN).split()
+    changes = ["--name-only", "--no-renames", "--diff-filter=a"]
+    originals = {
+        path: commit
+        for commit in [*additions, RELEASED]
+        for path in git("diff", *changes, commit, "--", *FROZEN).splitlines()
+    }
+    for path, commit in sorted(originals.items()):
+        yield (
+            f"{path} is released data, and must not change. Restore it with `git checkout {commit} -- {path}`, "
+            "and give the new format a new version: docs/decisions/0041-cluster-version.md"
+        )
+
+
+def item_name(line: str, remaining_items: set[str]) -> str:
+    """Returns the name of what a line of a listing declares, such as `KvIndex::find` or `KvIndex`."""
+    path, _, signature = line.partition("  ")
+    item = path.rpartition("::")[2]
+    member = re.search(
+        r"\b(?:fn|const(?! fn)) (\w+)|^pub (\w+):|^([A-Z]\w*)", signature
+    )
+    if member is None or path not in remaining_items:
+        return item
+    name = next(group for group in member.groups() if group)
+    return item if name == item else f"{item}::{name}"
+
+
+def unannounced_breaks() -> Iterator[str]:
+    """Yields a message for each line that has left a listing, unless an upgrade step names its item."""
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    sections = re.findall(r"^#+ Upgrading\n(.*?)(?=^#|\Z)", changelog, re.M | re.S)
+    named = set(re.findall(r"`([^`]+)`", "".join(sections)))
+    for listing in git("ls-tree", "--name-only", RELEASED, f"{LISTINGS}/").splitlines():
+        file = ROOT / listing
+        lines = set(file.read_text().splitlines() if file.exists() else [])
+        items = {line.partition("  ")[0] for line in lines}
+        for line in git("show", f"{RELEASED}:{listing}").splitlines():
+            name = item_name(line, items)
+            if line not in lines and not line.startswith("#") and name not in named:
+                yield (
+                    f"{listing} has lost the line `{line}`. Keep the item, or add a step that names `{name}` to the "
+                    'section "Upgrading" of CHANGELOG.md.'
+                )
+
+
+def main() -> None:
+    problems = [*changed_data(), *unannounced_breaks()]
+    if problems:
+        sys.exit("\n".join(problems))
+    print(f"released data and APIs are intact since {RELEASED}")
+
+
+if __name__ == "__main__":
+    main()
