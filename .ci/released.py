@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parent.parent
 RELEASED = "fcec599d"
 # Data of released versions. A file keeps the content that it had at RELEASED, or when it was added.
 FROZEN = [
-    ":(glob)*/tests/golden/*-v1.*",
+    ":(glob)*/tests/golden/*-v[01].*",
     "testing/stored/v0",
     "testing/stored/v1",
 ]

@@ -18,8 +18,8 @@ pub use crate::query::keys::PromptKeys;
 pub use crate::query::length_groups::{LengthGroup, StreamNumbering, TierLengths, grouped_lengths};
 pub use crate::query::prompt::local_hashes;
 pub use crate::sharded::{
-    CacheDuplication, EvictionBudget, ExportedPiece, IndexInternals, LostBlocks, PreparedQuery,
-    Recovery, ShardLimit, ShardWriter, StreamRange, StreamWithMissedEvents,
+    CacheDuplication, EvictionBudget, ExportedPiece, IndexInternals, PreparedQuery, Recovery,
+    ShardLimit, ShardWriter, StreamRange, StreamWithMissedEvents,
 };
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};

@@ -34,3 +34,4 @@ mod stored_data;
 mod tls;
 mod token;
 mod traces;
+mod unreadable_data;

@@ -26,7 +26,8 @@ const DIRECTORIES: [&str; 4] = [
 pub(crate) struct DataSet(&'static str);
 
 pub(crate) const VERSION_1: DataSet = DataSet("v1");
-const ALL_SETS: [DataSet; 1] = [VERSION_1];
+const OLDER_LAYOUT: DataSet = DataSet("v0");
+const ALL_SETS: [DataSet; 2] = [OLDER_LAYOUT, VERSION_1];
 
 impl DataSet {
     fn path(self, name: &str) -> PathBuf {
@@ -188,6 +189,67 @@ fn directories_of_version_1_give_the_same_answers_also_after_further_events() {
             let what = format!("{name}: {} {}", call["path"], call["body"]);
             assert_kept(&what, &call["answer"], &repeat(&node, &call));
         }
+    }
+}
+
+#[test]
+fn directories_of_the_older_layout_hold_the_same_blocks() {
+    for name in DIRECTORIES {
+        let (blocks, totals) = OLDER_LAYOUT.directory(name).dump();
+        let recorded = OLDER_LAYOUT.json_lines(&format!("{name}/dump.jsonl.gz"));
+        let (recorded_blocks, recorded_totals) = split_totals(recorded);
+        assert_kept(name, &recorded_blocks.into(), &blocks.into());
+        for total in ["workers", "streams", "entries", "orphans"] {
+            assert_eq!(totals[total], recorded_totals[total], "{name}: {total}");
+        }
+    }
+}
+
+/// The older program guessed which stores were cache hits, and did not count those. Today's program
+/// counts them, and gives that engine's matches a doubt.
+#[test]
+fn real_events_of_the_older_layout_give_the_same_blocks_except_in_the_full_report_mode() {
+    let (mut blocks, _) = OLDER_LAYOUT.directory("real-events").dump();
+    let (mut recorded, _) = split_totals(OLDER_LAYOUT.json_lines("real-events/dump.jsonl.gz"));
+    for list in [&mut blocks, &mut recorded] {
+        list.retain(|block| block["namespace"]["model"] != "full-report");
+    }
+    assert!(!blocks.is_empty());
+    assert_kept("real-events", &recorded.into(), &blocks.into());
+}
+
+/// Removes the workers of the model `small-blocks` from an answer, and returns them.
+fn take_small_blocks(answer: &mut Value) -> Vec<Value> {
+    let Some(workers) = answer.get_mut("workers").and_then(Value::as_array_mut) else {
+        return Vec::new();
+    };
+    let has_small_blocks = |worker: &mut Value| worker["model"] == "small-blocks";
+    workers.extract_if(.., has_small_blocks).collect()
+}
+
+/// The older program hashed the model `small-blocks` in another unit. One of its workers has such
+/// blocks in the snapshot, and the other only in the log.
+#[test]
+fn directories_of_the_older_layout_give_the_same_answers_or_are_partial() {
+    for name in DIRECTORIES {
+        let directory = OLDER_LAYOUT.directory(name);
+        let node = serve_until_ready(&directory.flags());
+        let mut partial_matches = 0;
+        for mut call in OLDER_LAYOUT.json_lines(&format!("{name}/calls.jsonl.gz")) {
+            let mut answer = repeat(&node, &call);
+            take_small_blocks(&mut call["answer"]);
+            let changed = take_small_blocks(&mut answer);
+            let what = format!("{name}: {} {}", call["path"], call["body"]);
+            // The digest had another formula.
+            if call["answer"].get("shards").is_none() {
+                assert_kept(&what, &call["answer"], &answer);
+            }
+            for row in changed.iter().filter(|_| call["path"] == "/v1/match") {
+                assert_eq!(row["trust"]["state"], "partial", "{what}: {row}");
+                partial_matches += usize::from(row["matched_tokens"] != 0);
+            }
+        }
+        assert!(partial_matches >= 4, "{name}: {partial_matches}");
     }
 }
 

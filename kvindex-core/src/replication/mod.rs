@@ -70,6 +70,7 @@ mod settings;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
 mod start_error;
+mod unreadable;
 
 #[cfg(test)]
 mod golden_test;

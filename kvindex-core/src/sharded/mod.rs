@@ -36,7 +36,7 @@ pub use errors::{ApplyError, EvictError, RegisterError};
 pub use eviction::ShardLimit;
 pub use internals::IndexInternals;
 pub use missed_events::StreamWithMissedEvents;
-pub use pieces::{ExportedPiece, LostBlocks};
+pub use pieces::ExportedPiece;
 pub use prepared::PreparedQuery;
 pub use shard::{Recovery, ShardWriter};
 

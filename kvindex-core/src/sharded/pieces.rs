@@ -1,10 +1,8 @@
 //! Exports and imports a shard in pieces, so that it can apply commands between them. Each piece
 //! covers a range of streams.
 
-use std::collections::BTreeSet;
-
 use super::{IndexInternals, SnapshotError, StreamRange};
-use crate::ids::{StreamId, WorkerId};
+use crate::ids::StreamId;
 use crate::index::snapshot::Snapshot;
 use crate::index::snapshot::export::export;
 use crate::index::snapshot::pieces::next_piece;
@@ -17,17 +15,6 @@ pub struct ExportedPiece {
     pub range: StreamRange,
     /// The content, for [`IndexInternals::import_piece`].
     pub bytes: Vec<u8>,
-}
-
-/// The blocks that an import dropped, because their piece failed validation or the import panicked.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LostBlocks {
-    /// The workers that lost blocks. They remain registered, and the affected streams are
-    /// incomplete.
-    pub workers: BTreeSet<WorkerId>,
-    /// What went wrong, for a log line.
-    pub reason: String,
 }
 
 impl IndexInternals<'_> {
@@ -56,13 +43,10 @@ impl IndexInternals<'_> {
     /// that fall in `range`. The worker's other streams stay, unless they belong to a different
     /// registration of that worker. Other workers do not change.
     ///
-    /// If the piece fails validation or the import panics, each stream's position is imported
-    /// without its blocks, and the result reports the loss.
-    ///
     /// # Errors
     /// Returns an error if the bytes are not a snapshot, have another format version or a wrong
-    /// checksum. Returns [`SnapshotError::Invalid`] if not even the workers can be decoded. The
-    /// index is unchanged then.
+    /// checksum, or cannot be decoded or validated. The index is unchanged then. If the import
+    /// itself fails or panics, the piece's workers also lose their blocks.
     ///
     /// # Panics
     /// Panics if the shard does not exist, or if not even its workers can be recovered. The index
@@ -72,8 +56,9 @@ impl IndexInternals<'_> {
         shard: u16,
         range: &StreamRange,
         bytes: &[u8],
-    ) -> Result<Option<LostBlocks>, SnapshotError> {
-        let snapshot = Snapshot::decode_one(bytes)?;
-        self.writer(shard).import_or_drop_blocks(snapshot, range)
+    ) -> Result<(), SnapshotError> {
+        let mut snapshot = Snapshot::decode_one(bytes)?;
+        snapshot.check()?;
+        self.writer(shard).import_catching_panics(&snapshot, range)
     }
 }

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use super::pieces::LostBlocks;
 use super::placement::worker_shard;
 use crate::command::Command;
 use crate::event::StreamHasher;
@@ -285,30 +284,19 @@ impl ShardWriter<'_> {
         self.track(None);
     }
 
-    /// Checks and imports a snapshot. If that fails or panics, imports only its workers and stream
-    /// positions.
-    pub(super) fn import_or_drop_blocks(
+    /// Like [`Self::import`]. After a panic, rebuilds the shard without the blocks of the snapshot's
+    /// workers, because a running node keeps using it.
+    pub(super) fn import_catching_panics(
         &mut self,
-        mut snapshot: Snapshot,
+        snapshot: &Snapshot,
         range: &StreamRange,
-    ) -> Result<Option<LostBlocks>, SnapshotError> {
-        let attempt = catch_unwind(AssertUnwindSafe(|| {
-            snapshot.check()?;
-            self.import(&snapshot, range)
-        }));
-        let mut workers: BTreeSet<WorkerId> = snapshot.worker_ids().cloned().collect();
-        let reason = match attempt {
-            Ok(Ok(())) => return Ok(None),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => {
-                let recovery = self.rebuild(None, |worker| workers.contains(worker));
-                workers.extend(recovery.lost.iter().map(|lost| lost.worker.id.clone()));
-                "the import panicked".to_owned()
-            }
-        };
-        snapshot.drop_blocks();
-        self.import(&snapshot, range)?;
-        Ok(Some(LostBlocks { workers, reason }))
+    ) -> Result<(), SnapshotError> {
+        let attempt = catch_unwind(AssertUnwindSafe(|| self.import(snapshot, range)));
+        attempt.unwrap_or_else(|_| {
+            let workers: BTreeSet<&WorkerId> = snapshot.worker_ids().collect();
+            self.rebuild(None, |worker| workers.contains(worker));
+            Err(SnapshotError::Invalid("the import panicked".to_owned()))
+        })
     }
 
     /// Replaces the streams in `range` of the snapshot's workers that belong to this shard.

@@ -2,8 +2,12 @@
 //! unnoticed. A new format version gets a new file.
 
 use kvindex_core::command::EvictedBlocks;
+use kvindex_core::engine::GroupKind;
 use kvindex_core::ids::{Generation, Group, Registration};
-use kvindex_core::{Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Tier};
+use kvindex_core::{
+    BatchSeq, BlockStored, Command, Coverage, EngineBlockHash, EventBatch, IndexLimits, KvEvent,
+    KvIndex, Tier,
+};
 
 use crate::rig::{Feed, Rig, ask, removed, state, stored, stream};
 
@@ -121,4 +125,56 @@ fn newer_and_foreign_snapshots_have_different_errors() {
     )
     .unwrap_err();
     assert_eq!(foreign.to_string(), "not a kvindex snapshot");
+}
+
+/// Logs before version 1 can make a stream incomplete, by their hash unit. That rule must not apply
+/// to a batch of version 1, in whatever order its groups first appear.
+#[test]
+fn no_order_of_hybrid_groups_looks_like_a_log_before_version_1() {
+    let kinds = [GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba];
+    let shapes: Vec<(GroupKind, u32)> = kinds
+        .into_iter()
+        .flat_map(|kind| [8, 16, 32].map(|size| (kind, size)))
+        .collect();
+    let event = |group: u32, (kind, size): (GroupKind, u32)| {
+        let ends = (size..=64).step_by(size as usize);
+        let hashes = ends.map(|end| EngineBlockHash(end.into())).collect();
+        let window = (kind == GroupKind::SlidingWindow).then_some(16);
+        let stored = BlockStored::new(hashes, (0..64).collect(), size)
+            .with_group(Group(group.try_into().unwrap()))
+            .with_kind(Some(kind))
+            .with_sliding_window(window);
+        KvEvent::BlockStored(stored)
+    };
+    for layout in 0..shapes.len().pow(4) {
+        let shape = |group: u32| shapes[layout / shapes.len().pow(group) % shapes.len()];
+        let rig = Rig::new(&["a"]);
+        for (seq, groups) in [(0, [0, 1]), (1, [2, 3])] {
+            let batch = EventBatch::new(groups.map(|group| event(group, shape(group))).into());
+            rig.index
+                .apply_batch(&stream("a"), BatchSeq(seq), &batch)
+                .unwrap();
+        }
+        let coverage = rig.index.stream(&stream("a")).unwrap().coverage;
+        assert_eq!(
+            coverage,
+            Coverage::Complete,
+            "{:?}",
+            [0, 1, 2, 3].map(shape)
+        );
+    }
+}
+
+/// Commit 3d381372 wrote this file, of the same history.
+#[test]
+fn snapshot_before_version_1() {
+    let kept = include_bytes!("../golden/snapshot-v0.bin");
+    let restored = KvIndex::restore(kept, IndexLimits::default()).unwrap();
+    let (rig, _) = history();
+    assert_eq!(restored.entry_count(), rig.index.entry_count());
+    for worker in ["a", "b"].map(|name| stream(name).worker) {
+        let blocks = |index: &KvIndex| index.internal().worker_blocks(&worker);
+        assert_eq!(blocks(&restored), blocks(&rig.index));
+    }
+    assert_eq!(ask(&restored, b"xyz")[0].matched_blocks, 3);
 }

@@ -3,6 +3,7 @@
 
 use std::hash::Hash;
 
+use super::migration::decode_older;
 use super::records::OwnerRecord;
 use super::{ENVELOPE, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::containers::Set;
@@ -27,10 +28,10 @@ impl Snapshot {
         let mut all = Vec::new();
         while all.is_empty() || !bytes.is_empty() {
             let body = ENVELOPE.open_next(&mut bytes)?;
-            all.push(
-                rmp_serde::from_slice(body)
-                    .map_err(|error| SnapshotError::Invalid(error.to_string()))?,
-            );
+            let snapshot = rmp_serde::from_slice(body).or_else(|error| {
+                decode_older(body).ok_or_else(|| SnapshotError::Invalid(error.to_string()))
+            })?;
+            all.push(snapshot);
         }
         Ok(all)
     }

@@ -175,7 +175,7 @@ fn copy_in_pieces(dice: &mut Dice, source: &KvIndex, target: &KvIndex) {
             target
                 .internal()
                 .import_piece(0, &piece.range, &piece.bytes),
-            Ok(None)
+            Ok(())
         );
     }
     target.internal().writer(0).end_imports();

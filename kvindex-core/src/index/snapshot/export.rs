@@ -38,7 +38,7 @@ pub(crate) fn export<'w>(
 ) -> Vec<u8> {
     let mut export = Export {
         index,
-        snapshot: Snapshot::default(),
+        snapshot: Snapshot::empty(),
         numbers: Map::default(),
         owners: 0,
         ranges: Vec::new(),

@@ -1,11 +1,10 @@
-//! A piece that cannot be imported costs the blocks of its workers, and nothing else. Extreme
-//! states are not such pieces.
+//! A piece that cannot be imported whole is refused. Extreme states are not such pieces.
 
 use super::{ENVELOPE, Snapshot, SnapshotError};
-use crate::sharded::{LostBlocks, StreamRange};
+use crate::sharded::StreamRange;
 use crate::{
-    BatchSeq, BlockStored, Coverage, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent,
-    KvIndex, StreamId, WorkerId, WorkerSpec,
+    BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent, KvIndex,
+    StreamId, WorkerId, WorkerSpec,
 };
 
 fn stream(worker: &str) -> StreamId {
@@ -46,32 +45,14 @@ fn piece(change: impl FnOnce(&mut Snapshot)) -> Vec<u8> {
 }
 
 /// Imports a piece that covers all streams of its workers.
-fn import(target: &KvIndex, piece: &[u8]) -> Result<Option<LostBlocks>, SnapshotError> {
+fn import(target: &KvIndex, piece: &[u8]) -> Result<(), SnapshotError> {
     target
         .internal()
         .import_piece(0, &StreamRange::default(), piece)
 }
 
-fn assert_only_blocks_of_a_are_lost(target: &KvIndex, lost: &LostBlocks) {
-    target.internal().check_invariants().unwrap();
-    assert_eq!(lost.workers, [stream("a").worker].into());
-    assert_eq!(target.internal().worker_blocks(&stream("a").worker), []);
-    let stamp = target.stream(&stream("a")).unwrap();
-    assert_eq!(stamp.applied, Some(BatchSeq(1)));
-    assert_eq!(stamp.coverage, Coverage::Incomplete);
-    let digest_of_b = target
-        .internal()
-        .filtered_digest(|worker| worker.as_str() == "b");
-    assert_eq!(digest_of_b, index_with(&["b"], 1).internal().digest());
-    store(target, "a", 2);
-    assert_eq!(
-        target.internal().worker_blocks(&stream("a").worker).len(),
-        3
-    );
-}
-
 #[test]
-fn piece_that_fails_a_check_costs_only_its_blocks() {
+fn piece_that_fails_a_check_is_refused_and_changes_nothing() {
     let changes: [fn(&mut Snapshot); 5] = [
         |snapshot| snapshot.namespaces.clear(),
         |snapshot| snapshot.blocks.truncate(1),
@@ -81,15 +62,16 @@ fn piece_that_fails_a_check_costs_only_its_blocks() {
     ];
     for change in changes {
         let target = index_with(&["a", "b"], 1);
-        let lost = import(&target, &piece(change)).unwrap().unwrap();
-        assert!(lost.reason.starts_with("snapshot is invalid: "), "{lost:?}");
-        assert_only_blocks_of_a_are_lost(&target, &lost);
+        let before = target.internal().digest();
+        let error = import(&target, &piece(change)).unwrap_err();
+        assert!(matches!(error, SnapshotError::Invalid(_)), "{error}");
+        assert_eq!(target.internal().digest(), before);
     }
 }
 
 #[cfg(debug_assertions)]
 #[test]
-fn panic_at_any_point_of_an_import_costs_only_the_blocks_of_the_piece() {
+fn panic_at_any_point_of_an_import_is_an_error_and_leaves_a_usable_index() {
     let piece = piece(|_| {});
     let mut panics = 0;
     loop {
@@ -97,8 +79,16 @@ fn panic_at_any_point_of_an_import_costs_only_the_blocks_of_the_piece() {
         crate::visits::inject_panics(panics + 1, 0);
         let imported = import(&target, &piece);
         crate::visits::inject_panics(0, 0);
-        let Some(lost) = imported.unwrap() else { break };
-        assert_only_blocks_of_a_are_lost(&target, &lost);
+        if imported.is_ok() {
+            break;
+        }
+        target.internal().check_invariants().unwrap();
+        let digest_of_b = target
+            .internal()
+            .filtered_digest(|worker| worker.as_str() == "b");
+        assert_eq!(digest_of_b, index_with(&["b"], 1).internal().digest());
+        assert_eq!(import(&target, &piece), Ok(()));
+        assert_eq!(target.entry_count(), 6);
         panics += 1;
     }
     assert!(panics >= 5, "{panics}");
@@ -141,6 +131,6 @@ fn import_does_not_validate_a_registration_again() {
         assert!(spec.validate().is_err());
     });
     let target = KvIndex::default();
-    assert_eq!(import(&target, &piece), Ok(None));
+    assert_eq!(import(&target, &piece), Ok(()));
     assert_eq!(target.entry_count(), 3);
 }

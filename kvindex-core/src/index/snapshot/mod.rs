@@ -15,6 +15,7 @@ mod check;
 pub(crate) mod envelope;
 pub(crate) mod export;
 pub(crate) mod import;
+mod migration;
 pub(crate) mod pieces;
 pub(crate) mod records;
 
@@ -50,20 +51,20 @@ pub enum SnapshotError {
     /// The snapshot is truncated or corrupt.
     #[error("snapshot is damaged: {0}")]
     Damaged(String),
-    /// The checksum is right, but the content cannot be used. The program that wrote the snapshot
-    /// has a bug.
+    /// The checksum is right, but the content cannot be used: another release has written it in a
+    /// layout that this one does not know, or one of the two has a bug.
     #[error("snapshot is invalid: {0}")]
     Invalid(String),
 }
 
 /// Content of a snapshot. Owners are numbered in the order of `workers`, namespaces in the order of
-/// `namespaces`.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Snapshot {
+/// `namespaces`. `Layout` is the type of a stream's record.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Snapshot<Layout = StreamRecord> {
     namespaces: Vec<Namespace>,
     /// The exported workers. Their owner records list only the engine hashes without a known
     /// position.
-    workers: Vec<WorkerRecord>,
+    workers: Vec<WorkerRecord<Layout>>,
     /// Flattened run headers. Each run has six numbers: namespace, block count, common hash count,
     /// count of ranges that use the common hashes, count of ranges with their own hashes, and age
     /// in store events. Three numbers per range follow: owner, first block and length.
@@ -163,20 +164,16 @@ struct ColumnOffsets {
 }
 
 impl Snapshot {
-    /// Drops all blocks, keeping only the workers and how far each stream's events are applied. The
-    /// streams are marked incomplete, as after lost events.
-    pub(crate) fn drop_blocks(&mut self) {
-        let mut workers = std::mem::take(&mut self.workers);
-        for worker in &mut workers {
-            worker
-                .streams
-                .iter_mut()
-                .for_each(StreamRecord::drop_blocks);
+    fn empty() -> Self {
+        Self {
+            namespaces: Vec::new(),
+            workers: Vec::new(),
+            layout: Vec::new(),
+            blocks: Vec::new(),
+            common: Vec::new(),
+            own: Vec::new(),
+            ancestors: Vec::new(),
         }
-        *self = Self {
-            workers,
-            ..Self::default()
-        };
     }
 
     /// Returns the run at `at` and the offsets of the next run, or `None` if the columns are

@@ -15,32 +15,32 @@ use crate::tree::run::NamespaceId;
 use crate::worker::WorkerSpec;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct WorkerRecord {
+pub(crate) struct WorkerRecord<Layout = StreamRecord> {
     pub(crate) spec: WorkerSpec,
-    pub(crate) streams: Vec<StreamRecord>,
+    pub(crate) streams: Vec<Layout>,
     pub(crate) registration: Registration,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StreamRecord {
     pub(crate) dp_rank: DpRank,
-    generation: Generation,
-    applied: Option<BatchSeq>,
-    applied_at_ms: u64,
-    coverage: Coverage,
-    other_tiers: bool,
+    pub(super) generation: Generation,
+    pub(super) applied: Option<BatchSeq>,
+    pub(super) applied_at_ms: u64,
+    pub(super) coverage: Coverage,
+    pub(super) other_tiers: bool,
     pub(crate) owners: Vec<OwnerRecord>,
-    silent_clear: bool,
-    groups: Groups,
-    reports: ReportModeDetector,
-    payload_digest: Option<u64>,
-    missed: bool,
-    has_recovered_blocks: bool,
-    panics: u8,
-    cleared_by_operator: bool,
-    has_host_tier: bool,
-    is_mostly_unplaced: bool,
-    has_refused_blocks: bool,
+    pub(super) silent_clear: bool,
+    pub(super) groups: Groups,
+    pub(super) reports: ReportModeDetector,
+    pub(super) payload_digest: Option<u64>,
+    pub(super) missed: bool,
+    pub(super) has_recovered_blocks: bool,
+    pub(super) panics: u8,
+    pub(super) cleared_by_operator: bool,
+    pub(super) has_host_tier: bool,
+    pub(super) is_mostly_unplaced: bool,
+    pub(super) has_refused_blocks: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -86,17 +86,6 @@ impl StreamRecord {
             is_mostly_unplaced: stream.stamp.is_mostly_unplaced,
             has_refused_blocks: stream.stamp.has_refused_blocks,
         }
-    }
-
-    /// Removes the owners with their blocks, and marks the stream as if it had lost event batches.
-    pub(super) fn drop_blocks(&mut self) {
-        self.owners.clear();
-        self.coverage = Coverage::Incomplete;
-        self.missed = true;
-        self.is_mostly_unplaced = false;
-        self.has_recovered_blocks = false;
-        self.silent_clear = false;
-        self.reports = ReportModeDetector::default();
     }
 
     /// Restores the stream without its owners, and returns its number. Its worker must be

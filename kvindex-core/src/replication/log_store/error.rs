@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 use super::super::ids::{NodeId, ShardId};
+use super::super::unreadable::REMEDY;
 
 /// Why the log cannot be read or written. After a failed write the node must stop: the state on
 /// disk is unknown, and a second flush may succeed although the first one lost data.
@@ -17,6 +18,16 @@ pub enum LogError {
         /// Shard of the log.
         shard: ShardId,
         /// The damaged entry or state field.
+        what: String,
+        /// Directory of the log.
+        place: String,
+        /// Cause of the error.
+        why: String,
+    },
+    /// An entry has a right checksum, but cannot be decoded.
+    #[error("{what}, in {place}, cannot be decoded: {why}. {REMEDY}")]
+    Unreadable {
+        /// The shard and the entry.
         what: String,
         /// Directory of the log.
         place: String,
@@ -160,6 +171,7 @@ impl From<LogError> for io::Error {
     fn from(error: LogError) -> Self {
         let kind = match &error {
             LogError::Damaged { .. }
+            | LogError::Unreadable { .. }
             | LogError::Newer { .. }
             | LogError::Hole { .. }
             | LogError::Broken { .. }

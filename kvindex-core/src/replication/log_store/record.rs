@@ -68,6 +68,14 @@ impl RecordContext<'_> {
         }
     }
 
+    fn unreadable(&self, why: impl Into<String>) -> LogError {
+        LogError::Unreadable {
+            what: format!("{}, {}", self.shard, self.describe()),
+            place: self.place.to_owned(),
+            why: why.into(),
+        }
+    }
+
     fn checksum(&self, bytes: &[u8]) -> u64 {
         let mut hasher = Xxh3::new();
         hasher.update(&self.shard.0.to_le_bytes());
@@ -189,13 +197,13 @@ pub(super) fn decode_entry(
         Some(&BLANK) => EntryPayload::Blank,
         Some(&COMMANDS) => EntryPayload::Normal(EncodedCommands(payload)),
         Some(&MEMBERSHIP) => {
-            let StoredMembers { voters, nodes } =
-                rmp_serde::from_slice(&payload).map_err(|error| at.damaged(error.to_string()))?;
+            let StoredMembers { voters, nodes } = rmp_serde::from_slice(&payload)
+                .map_err(|error| at.unreadable(error.to_string()))?;
             let members = openraft::Membership::new(voters, nodes)
-                .map_err(|error| at.damaged(error.to_string()))?;
+                .map_err(|error| at.unreadable(error.to_string()))?;
             EntryPayload::Membership(members)
         }
-        kind => return Err(at.damaged(format!("unknown kind {kind:?}"))),
+        kind => return Err(at.unreadable(format!("unknown kind {kind:?}"))),
     };
     let log_id = LogId::new_term_index(read_u64(&body, 2), index);
     Ok(StoredEntry {

@@ -17,6 +17,7 @@ use crate::replication::raft::{
 use crate::replication::snapshot::format::SnapshotFileError;
 use crate::replication::snapshot::{Applied, ShardSnapshot, SnapshotFile, Snapshots};
 use crate::replication::start_error::StartError;
+use crate::replication::unreadable::REMEDY;
 
 /// State machine of one shard.
 #[derive(Debug)]
@@ -45,7 +46,7 @@ impl ShardState {
                 | SnapshotFileError::OtherShard(_)
                 | SnapshotFileError::Damaged(_) => StartError::Damaged(text),
                 SnapshotFileError::Version(_)
-                | SnapshotFileError::Rejected(_)
+                | SnapshotFileError::Unreadable(_)
                 | SnapshotFileError::Io(_) => StartError::Other(text),
             }
         })?;
@@ -92,7 +93,7 @@ impl ShardState {
 
     fn apply_error(&self, at: LogId, reason: &str) -> io::Error {
         io::Error::other(format!(
-            "{} cannot apply entry {}: {reason}",
+            "{} cannot apply entry {}: {reason}. {REMEDY}",
             self.shard, at.index
         ))
     }

@@ -19,6 +19,7 @@ use crate::replication::ShardId;
 use crate::replication::blocking::run_blocking;
 use crate::replication::protocol::wire::{WirePosition, WireStoredMembership};
 use crate::replication::raft::SnapshotMeta;
+use crate::replication::unreadable::REMEDY;
 
 const MAGIC: &[u8; 8] = b"KVXSHARD";
 const VERSION: u16 = 1;
@@ -40,8 +41,8 @@ pub(crate) enum SnapshotFileError {
     OtherShard(ShardId),
     #[error("damaged: {0}")]
     Damaged(&'static str),
-    #[error("{0}")]
-    Rejected(String),
+    #[error("{0}. {REMEDY}")]
+    Unreadable(String),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -68,7 +69,7 @@ impl Frame {
     }
 
     pub(crate) fn decode(block: &[u8]) -> Result<Self, SnapshotFileError> {
-        let invalid = || SnapshotFileError::Damaged("a frame cannot be decoded");
+        let invalid = || SnapshotFileError::Unreadable("a frame cannot be decoded".into());
         let (size, packed) = lz4_flex::block::uncompressed_size(block).map_err(|_| invalid())?;
         if size / MAX_RATIO > packed.len() {
             return Err(invalid());

@@ -315,7 +315,7 @@ impl Snapshots {
                 last: frame.last.clone(),
             };
             self.import_frame(&frame, &streams, own)
-                .map_err(|error| SnapshotFileError::Rejected(error.to_string()))
+                .map_err(|error| SnapshotFileError::Unreadable(error.to_string()))
         };
         format::for_each_frame(self.shard, file, import).await?;
         self.machine.imported(

@@ -5,9 +5,7 @@
 use kvindex_core::command::GapPolicy;
 use kvindex_core::internal::visits;
 use kvindex_core::limits::MAX_HASHINGS_PER_WORKER;
-use kvindex_core::{
-    BatchSeq, BlockStored, Command, Coverage, DpRank, EngineBlockHash, EventBatch, KvEvent,
-};
+use kvindex_core::{BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent};
 use kvindex_engines::workers::RawWorker;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -273,35 +271,20 @@ fn only_piece() -> Vec<u8> {
         .to_vec()
 }
 
-fn assert_imports_without_blocks(target: &NodeStateMachine, piece: Vec<u8>) {
-    let imported = target.import(SHARD, &StreamRange::default(), &piece.into());
-    imported.unwrap();
-    let node = &target.node;
-    let stream = stream("a", 0);
-    let registration = node.registered_worker(&stream.worker).unwrap().registration;
-    assert_eq!(
-        node.index().internal().registration(&stream.worker),
-        Some(registration)
-    );
-    assert_eq!(node.entry_count(), 0);
-    assert_eq!(
-        node.stream_stamp(&stream).unwrap().coverage,
-        Coverage::Incomplete
-    );
-    let metrics = node.metrics().render(&node.stats(), &[], &[], None, &[]);
-    assert!(metrics.contains("kvindex_index_failed_pieces_total 1"));
-}
-
 #[test]
-fn panic_in_an_import_costs_the_blocks_and_is_counted() {
+fn panic_in_an_import_is_an_error() {
     let piece = only_piece();
     let target = replica();
     visits::inject_panics(1, 0);
-    assert_imports_without_blocks(&target, piece);
+    let imported = target.import(SHARD, &StreamRange::default(), &piece.into());
+    assert_eq!(
+        imported.unwrap_err().to_string(),
+        "snapshot is invalid: the import panicked"
+    );
 }
 
 #[test]
-fn undecodable_piece_costs_the_blocks_unless_its_checksum_is_wrong() {
+fn undecodable_piece_is_refused_whatever_its_checksum() {
     /// Size of the envelope's header, and a byte that msgpack never uses.
     const BODY_OFFSET: usize = 24;
     const RESERVED_BYTE: u8 = 0xc1;
@@ -317,7 +300,9 @@ fn undecodable_piece_costs_the_blocks_unless_its_checksum_is_wrong() {
     let end = piece.len() - size_of::<u64>();
     let checksum = xxh3_64(&piece[export_start..end]);
     piece[end..].copy_from_slice(&checksum.to_le_bytes());
-    assert_imports_without_blocks(&replica(), piece);
+    let invalid = replica().import(SHARD, &StreamRange::default(), &piece.into());
+    let error = invalid.unwrap_err().to_string();
+    assert!(error.starts_with("snapshot is invalid: "), "{error}");
 }
 
 /// The log accepts any definition that it can decode, whatever the checks and settings of this

@@ -99,7 +99,6 @@ struct MetricsInner {
     watch_dropped: Counter,
     effects: Family<EffectLabels, Counter>,
     panics: Counter,
-    failed_pieces: Counter,
     workers: Gauge,
     streams: Gauge,
     entries: Gauge,
@@ -148,7 +147,6 @@ impl Metrics {
             watch_dropped: Counter::default(),
             effects: Family::default(),
             panics: Counter::default(),
-            failed_pieces: Counter::default(),
             workers: Gauge::default(),
             streams: Gauge::default(),
             entries: Gauge::default(),
@@ -288,11 +286,6 @@ impl Metrics {
     /// Counts a panic while a command was applied.
     pub(crate) fn record_panic(&self) {
         self.inner.panics.inc();
-    }
-
-    /// Counts a piece of a snapshot that was imported without its blocks.
-    pub(crate) fn record_failed_piece(&self) {
-        self.inner.failed_pieces.inc();
     }
 
     /// Counts a tenant's evicted entries. The first `MAX_TENANTS` tenants have their own series;
@@ -466,11 +459,6 @@ impl MetricsInner {
             "index_panics",
             "Panics while a command was applied; each one is a bug",
             self.panics.clone(),
-        );
-        r.register(
-            "index_failed_pieces",
-            "Pieces of snapshots that were imported without their blocks; each one is a bug",
-            self.failed_pieces.clone(),
         );
         r.register("index_workers", "Registered workers", self.workers.clone());
         r.register(

@@ -178,19 +178,28 @@ pub(super) fn any_frame_after(segment: &[u8], offset: usize) -> bool {
     (offset + 1..segment.len()).any(|later| header_at(segment, later).is_some())
 }
 
-/// Decodes the frame at `offset`. Returns `None` if it is incomplete or damaged.
-pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<CommitFrame> {
+/// Returns the numbers of the commit and of the oldest segment, and the body, of the frame at
+/// `offset`. Returns `None` if the frame is incomplete or has a wrong checksum.
+fn intact_frame_at(segment: &[u8], offset: usize) -> Option<(u64, u64, &[u8])> {
     let mut header = header_at(segment, offset)?;
     let commit = header.get_u64_le();
     let oldest_segment = header.get_u64_le();
     let body_length = header.get_u64_le();
     let checksum = header.get_u64_le();
-    let mut body = segment
+    let body = segment
         .get(offset + HEADER_BYTES..)?
         .get(..usize::try_from(body_length).ok()?)?;
-    if xxh3_64(body) != checksum {
-        return None;
-    }
+    (xxh3_64(body) == checksum).then_some((commit, oldest_segment, body))
+}
+
+/// Returns true if the frame at `offset` has right checksums, but cannot be decoded.
+pub(super) fn is_unreadable(segment: &[u8], offset: usize) -> bool {
+    intact_frame_at(segment, offset).is_some() && frame_at(segment, offset).is_none()
+}
+
+/// Decodes the frame at `offset`. Returns `None` if it is incomplete, damaged or unreadable.
+pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<CommitFrame> {
+    let (commit, oldest_segment, mut body) = intact_frame_at(segment, offset)?;
     let length = HEADER_BYTES + body.len();
     let mut items = Vec::new();
     while !body.is_empty() {

@@ -2,15 +2,16 @@
 //!
 //! Each commit is flushed before the next one begins, so a crash can tear only the last frame
 //! (encoded commit) of the last segment. That frame is dropped, unless the commit counter, a file
-//! outside the segments, shows that it was flushed. Any other unreadable frame means that the log
-//! is damaged.
+//! outside the segments, shows that it was flushed. Any other frame with a wrong checksum means that
+//! the log is damaged.
 
 use std::fs;
 use std::io;
 
 use super::catalog::Catalog;
 use super::files::{SegmentFiles, name};
-use super::frame::{any_frame_after, frame_at};
+use super::frame::{any_frame_after, frame_at, is_unreadable};
+use crate::replication::unreadable::REMEDY;
 
 /// The intact content of a log.
 pub(super) struct Recovered {
@@ -54,6 +55,12 @@ pub(super) fn recover(files: &SegmentFiles) -> io::Result<Recovered> {
             log.last_commit = frame.commit;
             oldest_needed = frame.oldest_segment;
             offset += frame.length;
+        }
+        if is_unreadable(&bytes, offset) {
+            return Err(io::Error::other(format!(
+                "the commit at byte {offset} of {} cannot be decoded. {REMEDY}",
+                name(segment)
+            )));
         }
         let is_last = segments.last() == Some(&segment);
         if offset < bytes.len() && (!is_last || any_frame_after(&bytes, offset)) {
