@@ -5,7 +5,7 @@ use clap::{Parser, Subcommand};
 use crate::output::Output;
 use crate::{
     ask, bench, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool,
-    prefixes, record, replay, router, serve, token, watch, workers,
+    prefixes, record, replay, router, secrets, serve, token, watch, workers,
 };
 
 /// A replicated index of the KV caches of LLM engines, and a cache-aware router on top
@@ -134,6 +134,11 @@ pub(crate) enum Command {
     Dump(dump::DumpArgs),
     /// Create an access token
     Token(token::TokenArgs),
+    /// Create the Secrets of a Kubernetes installation
+    ///
+    /// Creates tokens, and a certificate for the connections between nodes that does not expire.
+    /// Secrets that exist are kept. The Helm chart runs this command in a Job.
+    Secrets(secrets::SecretsArgs),
     /// Generate a completion script for a shell
     Completions(man::CompletionsArgs),
     /// Generate the manual pages

@@ -62,9 +62,12 @@ pub(crate) fn run(args: &ConfigArgs, output: Output) -> anyhow::Result<ExitCode>
     match &args.command {
         ConfigCommand::Show(args) => show(args, output)?,
         ConfigCommand::Check(args) => {
-            for variable in args.load()?.unknown_variables {
+            let loaded = args.load()?;
+            for variable in loaded.unknown_variables {
                 eprintln!("warning: unknown environment variable {variable}; check its spelling");
             }
+            let checked = loaded.config.check_peer_port();
+            checked.map_err(|error| failure::usage(format!("configuration: {error}")))?;
         }
         ConfigCommand::Schema => output::json_line(&schema())?,
         ConfigCommand::Keys => output::write(keys().as_bytes())?,

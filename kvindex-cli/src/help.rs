@@ -36,7 +36,10 @@ const SECTIONS: [(&str, &[&str]); 5] = [
             "discover",
         ],
     ),
-    ("Operate", &["doctor", "cluster", "config", "pool", "token"]),
+    (
+        "Operate",
+        &["doctor", "cluster", "config", "pool", "token", "secrets"],
+    ),
     ("Tools", &["record", "replay", "dump", "completions", "man"]),
 ];
 
@@ -58,7 +61,7 @@ const COMMON_ROUTER_FLAGS: [&str; 8] = [
 ];
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 42] = [
+const EXAMPLES: [(&[&str], &str); 43] = [
     (
         &["bench"],
         "kvindex bench 10.0.0.7:8000 10.0.0.8:8000\n  \
@@ -172,6 +175,10 @@ const EXAMPLES: [(&[&str], &str); 42] = [
     (
         &["token", "new"],
         "kvindex token new --name router --tenants acme --rights read,schedule",
+    ),
+    (
+        &["secrets"],
+        "kvindex secrets --client-secret kvindex-client --admin-secret kvindex-admin",
     ),
     (
         &["completions"],

@@ -35,6 +35,7 @@ mod prompt;
 mod record;
 mod replay;
 mod router;
+mod secrets;
 mod serve;
 mod tables;
 mod tips;
@@ -100,6 +101,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Replay(args) => replay::run(args, output),
         Command::Dump(args) => dump::run(&args, output),
         Command::Token(args) => token::run(args, output),
+        Command::Secrets(args) => secrets::run(&args),
         Command::Completions(args) => man::completions(&args, help::command()),
         Command::Man(args) => man::run(&args, help::command()),
     }

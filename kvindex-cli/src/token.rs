@@ -20,11 +20,11 @@ pub(crate) struct TokenArgs {
 #[derive(Debug, Subcommand)]
 enum TokenCommand {
     /// Print a new token and its entry for the access file; neither is stored
-    New(NewArgs),
+    New(TokenEntry),
 }
 
 #[derive(Debug, Args)]
-struct NewArgs {
+pub(crate) struct TokenEntry {
     /// Name of the token, shown in metrics and error messages
     #[arg(long, value_name = "NAME")]
     name: String,
@@ -61,7 +61,7 @@ struct TokenOutput<'a> {
 pub(crate) fn run(args: TokenArgs, format: Output) -> anyhow::Result<ExitCode> {
     let TokenCommand::New(args) = args.command;
     let token = NewToken::generate()?;
-    let entry = entry(&args, &token.sha256())?;
+    let entry = args.to_toml(&token.sha256())?;
     check_access(&entry).map_err(|error| {
         failure::usage(error.to_string().replace("access.file: tokens[0].", "--"))
     })?;
@@ -84,21 +84,36 @@ pub(crate) fn run(args: TokenArgs, format: Output) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn entry(args: &NewArgs, sha256: &str) -> anyhow::Result<String> {
-    // JSON strings and arrays of strings are valid TOML.
-    let name = serde_json::to_string(&args.name)?;
-    let rights = serde_json::to_string(&args.rights)?;
-    let tenants = serde_json::to_string(&args.tenants)?;
-    let mut entry = format!(
-        "[[tokens]]\nname = {name}\nsha256 = \"{sha256}\"\nrights = {rights}\ntenants = {tenants}\n"
-    );
-    for (key, number) in [("queries_per_s", args.queries_per_s), ("burst", args.burst)] {
-        if let Some(number) = number {
-            writeln!(entry, "{key} = {number}")?;
+impl TokenEntry {
+    /// Creates the entry of a token without limits.
+    pub(crate) fn for_all_tenants(name: &str, rights: &[&str]) -> Self {
+        Self {
+            name: name.to_owned(),
+            rights: rights.iter().map(ToString::to_string).collect(),
+            tenants: vec!["*".to_owned()],
+            queries_per_s: None,
+            burst: None,
+            expires: None,
         }
     }
-    if let Some(expires) = &args.expires {
-        writeln!(entry, "expires = {}", serde_json::to_string(expires)?)?;
+
+    /// Returns the entry for the token with this digest.
+    pub(crate) fn to_toml(&self, sha256: &str) -> anyhow::Result<String> {
+        // JSON strings and arrays of strings are valid TOML.
+        let name = serde_json::to_string(&self.name)?;
+        let rights = serde_json::to_string(&self.rights)?;
+        let tenants = serde_json::to_string(&self.tenants)?;
+        let mut entry = format!(
+            "[[tokens]]\nname = {name}\nsha256 = \"{sha256}\"\nrights = {rights}\ntenants = {tenants}\n"
+        );
+        for (key, number) in [("queries_per_s", self.queries_per_s), ("burst", self.burst)] {
+            if let Some(number) = number {
+                writeln!(entry, "{key} = {number}")?;
+            }
+        }
+        if let Some(expires) = &self.expires {
+            writeln!(entry, "expires = {}", serde_json::to_string(expires)?)?;
+        }
+        Ok(entry)
     }
-    Ok(entry)
 }

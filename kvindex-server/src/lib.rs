@@ -86,7 +86,7 @@ mod schedule;
 mod ui;
 mod workers;
 
-pub use access::{AccessError, NewToken, RandomError, check_access};
+pub use access::{AccessError, NewToken, RandomError, check_access, token_sha256};
 pub use api::check_registration;
 pub use app::{
     App, ListenError, Listeners, RunningApp, Services, StartError, StopError, UnprotectedListener,

@@ -39,7 +39,7 @@ mod transfer;
 mod verdict;
 mod view;
 
-pub use api::{KubeClient, KubeWatches, connect, watch};
+pub use api::{KubeClient, KubeWatches, NewSecret, PodTemplate, SecretData, connect, watch};
 pub use condition::{Condition, Conditions, DiscoveryFailure};
 pub use config::{
     DiscoveryConfig, DiscoveryTimers, InvalidSetting, LabelKeys, PortRef, PortSettings,

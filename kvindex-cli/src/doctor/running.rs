@@ -14,7 +14,7 @@ use tonic::Code;
 
 use super::{
     ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SELF_CHECK, SERVING_CHECK, capacity, has_failed,
-    pulls, serving, shared_endpoints, stores, tokenizer,
+    open_queries, pulls, serving, shared_endpoints, stores, tokenizer,
 };
 use crate::connect::{self, ServerArgs};
 use crate::failure::{self, Failure};
@@ -66,7 +66,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             let Some(Failure::Refused { message, .. }) = error.downcast_ref() else {
                 return Err(error);
             };
-            let next = "use a token with the `read` right";
+            let next = "use a token with the `read` right, or run this command on the node if it has no tokens";
             findings.push(Finding::failed(NODE_CHECK, message, next));
             None
         }
@@ -103,6 +103,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
         findings.extend(capacity::check(listed));
         findings.extend(capacity::check_shards(listed, shards));
         findings.extend(stores::check(listed));
+        findings.extend(open_queries::check(listed));
         pools(listed, findings);
         schedulers(&client, &listed.workers, findings).await;
     }

@@ -8,6 +8,7 @@ use kvindex_engines::EngineAddress;
 use kvindex_engines::workers::RawWorker;
 use kvindex_server::config::{Config, ConfigError, Flags, LoadedConfig, MemoryLimit};
 use kvindex_server::{App, Listeners};
+use rustix::fs::Mode;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -55,8 +56,10 @@ impl ConfigSource {
     }
 }
 
-/// Builds the tokio runtime for a node.
+/// Prepares the process for a node, and builds the node's tokio runtime.
 pub(crate) fn runtime(config: &Config) -> anyhow::Result<Runtime> {
+    // sled has no setting for the mode of the files that it creates.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     // Use exactly as many threads as queries may run at once. An extra thread would end up polling
     // all sockets, and delay their I/O while it waits for a CPU core that the queries occupy.
     tokio::runtime::Builder::new_multi_thread()

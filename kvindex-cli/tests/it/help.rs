@@ -6,7 +6,7 @@ use kvindex_testkit_node::Finished;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 25] = [
+const COMMANDS: [&str; 26] = [
     "prefixes",
     "record",
     "bench",
@@ -30,6 +30,7 @@ const COMMANDS: [&str; 25] = [
     "replay",
     "dump",
     "token",
+    "secrets",
     "completions",
     "man",
 ];

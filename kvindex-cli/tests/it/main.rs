@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod bench;
+mod closed_node;
 mod cluster;
 mod demo_cases;
 mod demo_cluster;
@@ -22,6 +23,7 @@ mod node;
 mod odd_engines;
 mod open_files;
 mod prefixes;
+mod private_data;
 mod record;
 mod reload;
 mod request_log;

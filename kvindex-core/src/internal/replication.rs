@@ -15,6 +15,7 @@ pub use crate::replication::machine::version::{VersionError, Versions};
 pub use crate::replication::machine::{LogPosition, MachineError, Piece, StateMachine};
 pub use crate::replication::open_files::max_storage_files;
 pub use crate::replication::placement::worker_shard;
+pub use crate::replication::private_files::{make_private, make_tree_private};
 pub use crate::replication::protocol::envelope::{
     Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response, encode_response,
     is_refusal,

@@ -1,9 +1,12 @@
-//! Replaces files atomically and creates folders, both durably.
+//! Replaces files atomically and creates folders, both durably and [private](super::private_files).
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+
+use super::private_files::{FOLDER_MODE, open_private};
 
 /// Atomically creates or replaces the file at `path`. After a crash, the file has either its old or
 /// its new content. `write` fills a temporary file whose path is `path` plus `.tmp`.
@@ -17,7 +20,10 @@ pub fn replace_file<T>(
 ) -> io::Result<T> {
     let mut temporary = OsString::from(path);
     temporary.push(".tmp");
-    let mut file = File::create(&temporary)?;
+    let mut file = open_private(
+        File::options().write(true).create(true).truncate(true),
+        temporary.as_ref(),
+    )?;
     let written = write(&mut file)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
@@ -32,7 +38,10 @@ pub fn replace_file<T>(
 pub fn create_folder(path: &Path) -> io::Result<()> {
     let is_missing = |folder: &&Path| !folder.as_os_str().is_empty() && !folder.exists();
     let missing: Vec<_> = path.ancestors().take_while(is_missing).collect();
-    fs::create_dir_all(path)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(FOLDER_MODE)
+        .create(path)?;
     missing.into_iter().try_for_each(flush_name)
 }
 

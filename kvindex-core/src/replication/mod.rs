@@ -62,6 +62,7 @@ pub(crate) mod log_store;
 pub(crate) mod machine;
 pub(crate) mod open_files;
 pub(crate) mod placement;
+pub(crate) mod private_files;
 pub(crate) mod protocol;
 mod raft;
 pub(crate) mod replica;

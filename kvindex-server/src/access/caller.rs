@@ -93,6 +93,16 @@ pub(crate) enum Denied {
     )]
     WorkerIdPrefix { token: String, tenant: String },
     #[error(
+        "this node has no access file, so it answers other machines only on probes and metrics; give it tokens \
+         (access.file), or set access.remote_queries if the network is trusted"
+    )]
+    RemoteQuery,
+    #[error(
+        "this node has no access file, so it gives block hashes to loopback only, because they can reveal prompts; \
+         run the command on the node, or give it tokens (access.file). access.remote_queries opens only queries"
+    )]
+    RemoteHashes,
+    #[error(
         "this node has no access file, so it accepts changes from loopback only; run the command on the node, use \
          tokens (access.file), or set access.remote_changes if every client of the port may make changes"
     )]

@@ -2,8 +2,8 @@
 //! and tenants come from the access file, which is reloaded when it changes.
 //!
 //! With an access file, callers are identified by their token, which has a name, rights, tenants
-//! and limits. Without one, every caller may query and schedule, and callers on this machine may
-//! make changes.
+//! and limits. Without one, callers on this machine may make every call, and other machines get
+//! only probes and metrics unless a setting opens more.
 
 mod caller;
 mod capacity;
@@ -33,10 +33,11 @@ pub(crate) use concurrency::{
 pub(crate) use file::count_scheduling_tokens;
 pub use file::{AccessError, check_access};
 pub(crate) use metrics::{AccessMetrics, TokenOutcome};
+pub(crate) use origin::Exposure;
 pub(crate) use quota::RateLimited;
-pub use token::{NewToken, RandomError};
+pub use token::{NewToken, RandomError, token_sha256};
 
-use crate::config::Config;
+use crate::config::{Config, RemoteAccess};
 use capacity::{Account, Capacity};
 use file::AccessTable;
 use kvindex_net::FileWatcher;
@@ -49,7 +50,8 @@ pub(crate) struct Access {
     /// The parsed access file; `None` if none is configured.
     table: Option<ArcSwap<AccessTable>>,
     path: PathBuf,
-    remote_changes: bool,
+    remote_access: RemoteAccess,
+    open_metrics: bool,
     hosts: Vec<String>,
     capacity: Arc<Capacity>,
     metrics: AccessMetrics,
@@ -76,7 +78,8 @@ impl Access {
         Ok(Self {
             table,
             path: config.file.clone().unwrap_or_default(),
-            remote_changes: config.remote_changes,
+            remote_access: config.remote_access(),
+            open_metrics: config.open_metrics,
             hosts: config.hosts.clone(),
             capacity,
             metrics,
@@ -87,6 +90,16 @@ impl Access {
     /// Returns whether callers need no token.
     pub(crate) fn is_open(&self) -> bool {
         self.table.is_none()
+    }
+
+    /// Returns whether other machines may query without a token.
+    pub(crate) fn has_open_queries(&self) -> bool {
+        self.remote_access != RemoteAccess::Closed
+    }
+
+    /// Returns whether scrapers need no token, even if other callers do.
+    pub(crate) fn has_open_metrics(&self) -> bool {
+        self.open_metrics
     }
 
     /// Returns a tenant's `max_event_streams`, if the access file sets it.
@@ -136,21 +149,21 @@ impl Access {
         Ok(())
     }
 
-    /// Checks where a call that changes state, such as a registration, comes from, in addition to
-    /// [`Self::check_origin`].
+    /// Checks that a call may come from its client's machine. With an access file, its token decides
+    /// instead.
     ///
     /// # Errors
-    /// Returns an error if the call comes from another machine, and this node neither requires
-    /// tokens nor allows `remote_changes`.
-    pub(crate) fn check_change_origin<B>(
+    /// Returns an error if the call comes from another machine, and no setting opens it.
+    pub(crate) fn check_machine<B>(
         &self,
+        exposure: Exposure,
         request: &Request<B>,
         connection: ConnectionInfo,
     ) -> Result<(), Denied> {
-        if self.is_open() && !self.remote_changes {
-            origin::check_local(request, connection)?;
+        if !self.is_open() || origin::is_local(request, connection) {
+            return Ok(());
         }
-        Ok(())
+        exposure.check_remote(self.remote_access)
     }
 
     /// Authenticates a caller by the token in its `authorization` header.

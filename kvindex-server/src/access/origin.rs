@@ -1,10 +1,11 @@
 //! Checks where a request comes from. Without an access file, these checks are a node's only
-//! protection: it accepts changes only from its own machine, and must distinguish requests of local
-//! programs from those that a local browser sends on behalf of a web page.
+//! protection: it answers only its own machine, and must distinguish requests of local programs
+//! from those that a local browser sends on behalf of a web page.
 
 use axum::http::Request;
 
 use super::caller::Denied;
+use crate::config::RemoteAccess;
 use kvindex_net::{ConnectionInfo, HostCheck, has_foreign_origin};
 
 /// Headers that a proxy sets when it forwards another machine's request.
@@ -39,18 +40,39 @@ pub(super) fn check_host<B>(
     }
 }
 
-/// Refuses a request from another machine.
-pub(super) fn check_local<B>(
-    request: &Request<B>,
-    connection: ConnectionInfo,
-) -> Result<(), Denied> {
-    let is_forwarded = FORWARDING_HEADERS
-        .iter()
-        .any(|name| request.headers().contains_key(*name));
-    if connection.is_loopback && !is_forwarded {
-        Ok(())
-    } else {
-        Err(Denied::RemoteChange)
+/// Returns true if a request comes from this machine.
+pub(super) fn is_local<B>(request: &Request<B>, connection: ConnectionInfo) -> bool {
+    let mut names = FORWARDING_HEADERS.iter();
+    connection.is_loopback && !names.any(|name| request.headers().contains_key(*name))
+}
+
+/// What a call gives to its caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exposure {
+    /// The node's health, or its metrics.
+    Health,
+    /// Answers about the caller's own prompts, and about workers and the cluster.
+    Queries,
+    /// The block hashes of other clients' prompts. The hash of a single token reveals that token.
+    BlockHashes,
+    /// A change of workers, blocks or the cluster.
+    Changes,
+}
+
+impl Exposure {
+    /// Checks that another machine may make such a call without a token.
+    pub(super) fn check_remote(self, allowed: RemoteAccess) -> Result<(), Denied> {
+        let (needed, denied) = match self {
+            Self::Health => return Ok(()),
+            Self::Queries => (RemoteAccess::Queries, Denied::RemoteQuery),
+            Self::BlockHashes => (RemoteAccess::All, Denied::RemoteHashes),
+            Self::Changes => (RemoteAccess::All, Denied::RemoteChange),
+        };
+        if allowed >= needed {
+            Ok(())
+        } else {
+            Err(denied)
+        }
     }
 }
 
@@ -69,7 +91,7 @@ mod tests {
         let to = |host| Request::post("/v1/match").header("host", host);
         let router = to("index.example").body(()).unwrap();
         assert_eq!(check_host(&router, remote, &[]), Ok(()));
-        assert_eq!(check_local(&router, remote), Err(Denied::RemoteChange));
+        assert!(!is_local(&router, remote));
         let page = |host| {
             to(host)
                 .header("origin", format!("http://{host}"))
@@ -97,13 +119,13 @@ mod tests {
                 &kvindex_net::TlsMode::Plaintext,
             )
         };
-        assert!(check_local(&request, connection("127.0.0.6:1", "192.0.2.2:9590")).is_err());
-        assert!(
-            check_local(
-                &request,
-                connection("[::ffff:127.0.0.1]:1", "[::ffff:127.0.0.1]:9590")
-            )
-            .is_ok()
-        );
+        assert!(!is_local(
+            &request,
+            connection("127.0.0.6:1", "192.0.2.2:9590")
+        ));
+        assert!(is_local(
+            &request,
+            connection("[::ffff:127.0.0.1]:1", "[::ffff:127.0.0.1]:9590")
+        ));
     }
 }

@@ -66,6 +66,12 @@ pub(super) fn parse_bearer(header: &[u8]) -> Option<&[u8]> {
     (scheme.eq_ignore_ascii_case(b"bearer ") && fits).then_some(token)
 }
 
+/// Returns a token's digest, as the access file has it.
+#[must_use]
+pub fn token_sha256(token: &str) -> String {
+    Digest::from_token(token.as_bytes()).to_string()
+}
+
 /// A new random token and its digest.
 pub struct NewToken {
     secret: String,
@@ -98,7 +104,7 @@ impl NewToken {
     /// Returns the token's SHA-256 digest in hex, for the access file.
     #[must_use]
     pub fn sha256(&self) -> String {
-        Digest::from_token(self.secret.as_bytes()).to_string()
+        token_sha256(&self.secret)
     }
 }
 

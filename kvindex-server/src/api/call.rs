@@ -1,7 +1,7 @@
 //! Call metadata for the access-control middleware, the metrics and the limits.
 
 use super::message_limits::{LEAF, MessageShape};
-use crate::access::Right;
+use crate::access::{Exposure, Right};
 
 /// The category of a call, which determines the access right that it needs and how it is charged to
 /// the caller's rate limit.
@@ -20,6 +20,8 @@ pub(crate) enum CallKind {
     /// can look at an overloaded node. Its work grows with the size of the node, so it runs off the
     /// runtime's threads.
     Listing,
+    /// A listing that contains block hashes.
+    HashListing,
     /// Several queries in one call. They are charged to the rate limit once the body is decoded and
     /// their number is known.
     Batch,
@@ -47,7 +49,9 @@ impl CallKind {
         match self {
             Self::Probe | Self::Page | Self::Description => &[],
             Self::Metrics => &[Right::Metrics],
-            Self::Query | Self::Listing | Self::Batch | Self::Watch => &[Right::Read],
+            Self::Query | Self::Listing | Self::HashListing | Self::Batch | Self::Watch => {
+                &[Right::Read]
+            }
             Self::Schedule | Self::Poll => &[Right::Schedule],
             Self::Report => &[Right::Schedule, Right::Read],
             Self::Publish => &[Right::Publish],
@@ -56,7 +60,7 @@ impl CallKind {
     }
 
     pub(super) fn is_query(self) -> bool {
-        self.needs_turn() || self == Self::Listing
+        self.needs_turn() || matches!(self, Self::Listing | Self::HashListing)
     }
 
     /// Returns true if the call carries a prompt, and so passes the node's concurrency limit.
@@ -69,8 +73,23 @@ impl CallKind {
         self.is_query() || matches!(self, Self::Watch | Self::Poll | Self::Report)
     }
 
-    pub(super) fn is_change(self) -> bool {
-        matches!(self, Self::Publish | Self::Change)
+    /// Returns what the call gives away, which decides whether another machine may make it without a
+    /// token.
+    pub(super) fn exposure(self) -> Exposure {
+        match self {
+            Self::Probe | Self::Metrics => Exposure::Health,
+            Self::Page
+            | Self::Description
+            | Self::Query
+            | Self::Listing
+            | Self::Batch
+            | Self::Report
+            | Self::Schedule
+            | Self::Poll
+            | Self::Inspect => Exposure::Queries,
+            Self::HashListing | Self::Watch => Exposure::BlockHashes,
+            Self::Publish | Self::Change => Exposure::Changes,
+        }
     }
 }
 

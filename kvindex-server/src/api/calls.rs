@@ -376,6 +376,7 @@ impl Api {
             list_version: Some(list_version),
             awaited_workers: awaited.collect(),
             max_index_bytes: self.node.index_cap() as u64,
+            open_queries: self.access.has_open_queries(),
         })
     }
 

@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use super::body::LargeJsonBody;
 use super::call::CallKind::{
-    Batch, Change, Description, Inspect, Listing, Metrics, Poll, Probe, Publish, Query, Report,
-    Schedule, Watch,
+    Batch, Change, Description, HashListing, Inspect, Listing, Metrics, Poll, Probe, Publish,
+    Query, Report, Schedule, Watch,
 };
 use super::endpoint::{NativeCall, call};
 use super::message_limits as shapes;
@@ -78,7 +78,7 @@ fn queries() -> Vec<NativeCall> {
             .get("/v1/workers", |cx, request| async move {
                 cx.api.list_workers(&cx.caller, &request).await
             }),
-        call("hot_prefixes", Listing)
+        call("hot_prefixes", HashListing)
             .rpc("/kvindex.v1.QueryService/HotPrefixes")
             .get("/v1/hot", |cx, request| async move {
                 cx.api.hot_prefixes(&cx.caller, &request).await

@@ -16,7 +16,7 @@ use std::time::Duration;
 use crate::access::{Access, AccessError};
 use crate::cluster::{Cluster, JoinError};
 use crate::compat;
-use crate::config::{Config, LiveConfig};
+use crate::config::{Config, LiveConfig, OpenPeerPort};
 use crate::engines::{ConnectionOpener, EngineKeyError, MetricsReader, Poller};
 use crate::node::{Metrics, Node, TenantStreamLimits};
 use crate::workers::{StaticWorkers, discovery};
@@ -47,6 +47,9 @@ pub enum StartError {
     /// A configured address cannot be bound.
     #[error(transparent)]
     NotBound(#[from] ListenError),
+    /// The peer port would be open to any host.
+    #[error(transparent)]
+    OpenPeerPort(#[from] OpenPeerPort),
     /// Certificates cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -145,6 +148,7 @@ impl App {
         mut listeners: Listeners,
         engine_trust: ServerTrust,
     ) -> Result<RunningApp, StartError> {
+        config.check_peer_port()?;
         let local_addr = listeners
             .public
             .local_addr()

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use crate::config::Config;
+use crate::config::{Config, RemoteAccess};
 
 /// A listener that other machines can use without authentication or encryption.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,9 +42,10 @@ pub fn unprotected(
             });
         }
     };
-    if no_auth {
-        let risk = if config.access.remote_changes {
-            "every client that can connect can query, publish events and change workers"
+    let remote_access = config.access.remote_access();
+    if remote_access != RemoteAccess::Closed {
+        let risk = if remote_access == RemoteAccess::All {
+            "every client that can connect can query, read block hashes, publish events and change workers"
         } else {
             "every client that can connect can list workers and find out which prompts are cached"
         };
@@ -56,7 +57,8 @@ pub fn unprotected(
             "create tokens with `kvindex token new` and set access.file",
         );
     }
-    if config.tls.public.is_none() {
+    let serves_queries = !no_auth || remote_access != RemoteAccess::Closed;
+    if serves_queries && config.tls.public.is_none() {
         let risk = "tokens, queries and answers are sent unencrypted";
         report("public", public, true, risk, "set tls.cert and tls.key");
     }
@@ -70,7 +72,8 @@ pub fn unprotected(
             "let only the scraper connect, or require a token",
         );
     }
-    if let Some(listen) = config.cluster.listen.filter(|_| config.tls.peer.is_none()) {
+    let is_plaintext = config.tls.peer.is_none() && config.cluster.allow_plaintext;
+    if let Some(listen) = config.cluster.listen.filter(|_| is_plaintext) {
         let risk = "every client that can connect can act as a node and write the log";
         let remedy = "set tls.peer_cert, tls.peer_key and tls.peer_ca";
         report("peer", listen, true, risk, remedy);
@@ -109,6 +112,8 @@ mod tests {
     }
 
     const TOKENS: &str = "access.file = \"a\"";
+    const QUERIES: &str = "access.remote_queries = true";
+    const PLAINTEXT: &str = "cluster.allow_plaintext = true";
     const TLS: &str = "tls.cert = \"c\"\ntls.key = \"k\"";
     const CLUSTER: &str =
         "cluster.listen = \"[::]:2\"\ncluster.peers = \"10.0.0.1:9\"\nserver.data_dir = \"d\"";
@@ -119,14 +124,17 @@ mod tests {
         let open = [("public", false), ("public", true)];
         assert_eq!(listeners(&[], NEAR, None), []);
         assert_eq!(listeners(&[], "[::ffff:127.0.0.1]:1", None), []);
-        assert_eq!(listeners(&[], FAR, None), open);
+        assert_eq!(listeners(&[], FAR, None), []);
+        assert_eq!(listeners(&[QUERIES], NEAR, None), []);
+        assert_eq!(listeners(&[QUERIES], FAR, None), open);
+        assert_eq!(listeners(&[TOKENS, QUERIES], FAR, None), open[1..]);
         assert_eq!(listeners(&[TOKENS], FAR, None), open[1..]);
-        assert_eq!(listeners(&[TLS], FAR, None), open[..1]);
+        assert_eq!(listeners(&[QUERIES, TLS], FAR, None), open[..1]);
         assert_eq!(listeners(&[TOKENS, TLS], FAR, None), []);
         assert_eq!(listeners(&[], NEAR, Some(FAR)), [("metrics", false)]);
         assert_eq!(listeners(&[TOKENS, TLS], FAR, Some(FAR)), []);
         assert_eq!(
-            listeners(&[TOKENS, TLS, CLUSTER], FAR, None),
+            listeners(&[TOKENS, TLS, CLUSTER, PLAINTEXT], FAR, None),
             [("peer", true)]
         );
         assert_eq!(

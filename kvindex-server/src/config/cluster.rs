@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvindex_core::internal::replication::log_store::BackendKind;
 
 use super::forms::{
-    ByteSize, Count, FilePath, LIST, Listen, OneOf, Optional, TIMEOUT, Text, ValueSyntax,
+    ByteSize, Count, FilePath, LIST, Listen, OneOf, Optional, Switch, TIMEOUT, Text, ValueSyntax,
 };
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
@@ -32,6 +32,9 @@ section! {
         /// Address and port for the other nodes of the cluster, its peers; without it the node is a
         /// cluster of one.
         pub listen: Option<SocketAddr> = "cluster.listen", "", Optional("", Listen(9591)), essential;
+        /// Allow a cluster.listen that is not loopback without tls.peer_cert. Every host that
+        /// reaches that port can then join the cluster, register engines, and receive prompts.
+        pub allow_plaintext: bool = "cluster.allow_plaintext", "false", Switch;
         /// Address at which other nodes, its peers, reach this one. Without a value: the listen
         /// address, or one of this machine.
         pub peer_address: Option<String> = "cluster.advertise", "", Optional("", Text);
@@ -118,6 +121,34 @@ impl ClusterConfig {
             }
         }
         Ok(())
+    }
+}
+
+/// Other machines could use the peer port without authentication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cluster.listen = {0} has no TLS, so any host that reaches it could join the cluster and receive prompts and API \
+     keys, also without a token. Set tls.peer_cert, tls.peer_key and tls.peer_ca on all nodes, or set \
+     cluster.allow_plaintext if only the nodes can reach this port"
+)]
+pub struct OpenPeerPort(SocketAddr);
+
+impl Config {
+    /// Checks that only nodes can use the peer port. A node needs this to start; commands that
+    /// only read its configuration, such as `dump`, do not.
+    ///
+    /// # Errors
+    /// Returns an error if the port is off loopback without TLS, unless a setting allows that.
+    pub fn check_peer_port(&self) -> Result<(), OpenPeerPort> {
+        let Some(listen) = self.cluster.listen else {
+            return Ok(());
+        };
+        let is_loopback = listen.ip().to_canonical().is_loopback();
+        if is_loopback || self.tls.peer.is_some() || self.cluster.allow_plaintext {
+            Ok(())
+        } else {
+            Err(OpenPeerPort(listen))
+        }
     }
 }
 

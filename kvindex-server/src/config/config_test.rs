@@ -40,7 +40,7 @@ fn every_key_can_be_set_in_file_environment_and_flag() {
     assert_eq!(defaults.len(), Key::all().len());
     assert_eq!(Config::defaults().discovery, DiscoveryConfig::default());
     assert_eq!(Config::from_toml("").unwrap(), Config::defaults());
-    assert_eq!(Key::all().iter().filter(|key| key.is_essential).count(), 11);
+    assert_eq!(Key::all().iter().filter(|key| key.is_essential).count(), 12);
     for (key, default) in Key::all().iter().zip(&defaults) {
         assert_eq!(key.name, default.key);
         // The printed default is a valid value, but an empty one means that there is none.

@@ -68,12 +68,18 @@ section! {
     /// Access control, and limits on concurrent calls.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct AccessConfig {
-        /// File with tokens and tenants, reloaded when it changes; without it every client may
-        /// query, and clients on loopback may make changes.
+        /// File with tokens and tenants, reloaded when it changes; without it the node answers other
+        /// machines only on probes and metrics.
         pub file: Option<PathBuf> = "access.file", "", Optional("", FilePath), essential;
-        /// Without an access file, let other machines register and remove workers, publish events
-        /// and change the cluster.
+        /// Without an access file, let other machines query and schedule. They can then find out
+        /// which prompts are cached, so set it only on a trusted network.
+        pub remote_queries: bool = "access.remote_queries", "false", Switch, essential;
+        /// Without an access file, let other machines make all calls: also register and remove
+        /// workers, publish events, read block hashes and change the cluster.
         pub remote_changes: bool = "access.remote_changes", "false", Switch;
+        /// With an access file, serve /metrics without a token. The metrics name workers, models
+        /// and tenants.
+        pub open_metrics: bool = "access.open_metrics", "false", Switch;
         /// Without an access file, public DNS names by which browsers and clients on loopback may
         /// reach this node, separated by commas.
         pub hosts: Vec<String> = "access.hosts", "", HostNames;
@@ -87,6 +93,17 @@ section! {
         /// Maximum calls that are not completely answered yet.
         pub open_calls: usize => 4096;
     }
+}
+
+/// What other machines may do without a token. Each level includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RemoteAccess {
+    /// No query and no change.
+    Closed,
+    /// Queries, lists and scheduling, except calls that return block hashes.
+    Queries,
+    /// Every call.
+    All,
 }
 
 /// Host names, separated by commas. Parsed to lower case.
@@ -115,6 +132,19 @@ impl ValueSyntax<Vec<String>> for HostNames {
 }
 
 impl AccessConfig {
+    /// Returns what other machines may do without a token.
+    pub(crate) fn remote_access(&self) -> RemoteAccess {
+        if self.file.is_some() {
+            RemoteAccess::Closed
+        } else if self.remote_changes {
+            RemoteAccess::All
+        } else if self.remote_queries {
+            RemoteAccess::Queries
+        } else {
+            RemoteAccess::Closed
+        }
+    }
+
     /// Sets `held_bytes` so that several requests of the maximum size fit.
     pub(super) fn derive_held_bytes(&mut self, body_bytes: usize) {
         self.held_bytes = (8 * body_bytes).max(MIN_HELD_BYTES);

@@ -31,7 +31,7 @@ use std::time::Duration;
 use kvindex_core::limits::IndexLimits;
 use kvindex_engines::EngineAddress;
 
-pub use cluster::{ClusterConfig, DEFAULT_SHARDS, MAX_SHARDS};
+pub use cluster::{ClusterConfig, DEFAULT_SHARDS, MAX_SHARDS, OpenPeerPort};
 pub use descriptors::DescriptorBudget;
 pub use dialects::{Dialects, DialectsConfig, L3Source};
 use forms::{Count, FilePath, Listen, ModelAddresses, Optional, Time};
@@ -41,6 +41,7 @@ pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
 use kvindex_kubernetes::DiscoveryConfig;
+pub(crate) use limits::RemoteAccess;
 pub use limits::{AccessConfig, ApiLimits};
 pub use live::{ConfigChanges, LiveConfig};
 use load::Reader;

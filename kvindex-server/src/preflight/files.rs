@@ -7,16 +7,22 @@ use std::time::{Duration, SystemTime};
 use super::finding::Finding;
 use crate::access::count_scheduling_tokens;
 use crate::app::unprotected;
-use crate::config::Config;
+use crate::config::{Config, RemoteAccess};
 
 /// Remaining validity below which a certificate should have been renewed. A short-lived one has
 /// until the last quarter of its lifetime, because issuers renew after a half or two thirds.
 const RENEWAL_MARGIN: Duration = Duration::from_secs(14 * 24 * 3600);
+const CLOSED_NOTE: &str =
+    "the node has no access file, so it answers other machines only on probes and metrics";
 const SECS_PER_DAY: u64 = 24 * 3600;
 
 pub(super) fn check(config: &Config, findings: &mut Vec<Finding>) {
     certificates(config, findings);
     access(config, findings);
+    if let Err(error) = config.check_peer_port() {
+        let next = "correct it; the node does not start";
+        findings.push(Finding::failed("certificates", error.to_string(), next));
+    }
     for open in unprotected(config, config.listen, config.net.metrics_listen) {
         let check = if open.unencrypted {
             "certificates"
@@ -87,6 +93,9 @@ fn access(config: &Config, findings: &mut Vec<Finding>) {
                 "access",
                 "not needed: the node listens only on a loopback address",
             ));
+        } else if config.access.remote_access() == RemoteAccess::Closed {
+            let next = "if routers run on other machines, set access.file, or access.remote_queries on a trusted network";
+            findings.push(Finding::warning("access", CLOSED_NOTE, next));
         }
         return;
     };

@@ -1980,6 +1980,9 @@ pub struct ListWorkersResponse {
     /// The size in bytes above which this node evicts blocks from its index (`limits.max_index`); 0 if it has no such cap.
     #[prost(uint64, tag = "7")]
     pub max_index_bytes: u64,
+    /// Whether this node answers the queries of other machines without a token (`access.remote_queries`).
+    #[prost(bool, tag = "8")]
+    pub open_queries: bool,
 }
 /// A configured worker that is not registered yet, usually because its engine is loading or its address is wrong. The node
 /// keeps trying.

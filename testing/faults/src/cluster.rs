@@ -315,6 +315,7 @@ impl Cluster {
         command.args(flags);
         // Nodes in network namespaces are not reached over loopback.
         command.env("KVINDEX_ACCESS_REMOTE_CHANGES", "true");
+        command.env("KVINDEX_CLUSTER_ALLOW_PLAINTEXT", "true");
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())

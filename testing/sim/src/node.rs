@@ -171,6 +171,7 @@ impl Node {
 fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Running {
     let plan = &world.plan;
     let mut config = Config::defaults();
+    config.access.remote_queries = true;
     config.limits.index_bytes = plan.caps.for_node(node.number).unwrap_or(0);
     // The journal for `explain` would take most of such a small index.
     config.index.journal_removals = 0;

@@ -15,6 +15,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::replication::private_files::open_private;
+
 /// Distance between the two slots, in bytes. Puts them in different blocks of the disk.
 const SLOT_DISTANCE: u64 = 4096;
 
@@ -84,12 +86,9 @@ struct CommitFile {
 impl CommitFile {
     /// Creates the file with the number 0. Its name is durable only after the directory is synced.
     fn create(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path)?;
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(true);
+        let file = open_private(&mut options, path)?;
         let mut commit_file = Self { file, slot: 0 };
         commit_file.write(0)?;
         commit_file.file.sync_all()?;

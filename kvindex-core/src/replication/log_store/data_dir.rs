@@ -18,6 +18,7 @@ use super::commit_counter;
 use super::disk_watch::DiskSpace;
 use super::error::LogError;
 use crate::replication::atomic_file::{create_folder, replace_file};
+use crate::replication::private_files::{make_tree_private, open_private};
 
 const MARKER: &str = "log-store";
 const LOCK: &str = "lock";
@@ -129,6 +130,7 @@ impl DataDir {
         };
         write_marker(path, &marker)?;
         create_folder(&engine).map_err(io)?;
+        make_tree_private(path).map_err(io)?;
         Ok(Self {
             path: path.to_owned(),
             marker,
@@ -271,7 +273,9 @@ fn lock(path: &Path) -> Result<DirectoryLock, LogError> {
     if matches!(directory.try_lock(), Err(TryLockError::WouldBlock)) {
         return Err(in_use());
     }
-    let file = File::create(path.join(LOCK)).map_err(unusable)?;
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true);
+    let file = open_private(&mut options, &path.join(LOCK)).map_err(unusable)?;
     match file.try_lock() {
         Ok(()) => Ok(DirectoryLock {
             _directory: directory,

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::store::{SnapshotFile, SnapshotStore};
 use crate::replication::ShardId;
 use crate::replication::atomic_file::create_folder;
+use crate::replication::private_files::{make_tree_private, open_private};
 
 /// Number of bytes between two flushes of a snapshot file. One large flush at the end would delay
 /// the log's flushes.
@@ -45,6 +46,7 @@ impl FileSnapshotStore {
                 fs::remove_file(path)?;
             }
         }
+        make_tree_private(folder)?;
         Ok(Self {
             folder: folder.to_path_buf(),
             open_folder: Arc::new(File::open(folder)?),
@@ -72,7 +74,12 @@ impl SnapshotStore for FileSnapshotStore {
             path: path.with_extension(format!("{number}.tmp")),
             folder: Arc::clone(&self.open_folder),
         };
-        blocking(move || DiskFile::wrap(File::create_new(&temporary.path)?, path, Some(temporary)))
+        blocking(move || {
+            let mut options = File::options();
+            options.read(true).write(true).create_new(true);
+            let file = open_private(&mut options, &temporary.path)?;
+            DiskFile::wrap(file, path, Some(temporary))
+        })
     }
 
     fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {

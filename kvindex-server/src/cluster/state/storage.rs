@@ -10,7 +10,8 @@ use kvindex_core::internal::replication::log_store::{
     BackendKind, LogBackend, LogError, MemoryBackend, SegmentBackend, SledBackend,
 };
 use kvindex_core::internal::replication::{
-    FileSnapshotStore, MemorySnapshotStore, SnapshotStore, create_folder, replace_file,
+    FileSnapshotStore, MemorySnapshotStore, SnapshotStore, create_folder, make_private,
+    make_tree_private, replace_file,
 };
 use kvindex_core::replication::ShardId;
 
@@ -153,6 +154,26 @@ impl DataDirectory {
         Ok(files)
     }
 
+    /// Takes the permissions of other users from the directory; the log and the snapshots do that
+    /// for their own files. A directory that also has other files, such as `/tmp`, keeps its mode.
+    fn make_private(&self) -> io::Result<()> {
+        let mut has_other_files = false;
+        for entry in fs::read_dir(&self.path)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let name = name.to_string_lossy();
+            if name.starts_with(identity::FILE) || name.starts_with(ASIDE_PREFIX) {
+                make_tree_private(&entry.path())?;
+            } else {
+                has_other_files |= ![LOG, SNAPSHOTS, "lost+found"].contains(&&*name);
+            }
+        }
+        if has_other_files {
+            return Ok(());
+        }
+        make_private(&self.path)
+    }
+
     /// Returns the numbers of the `aside-N` folders in ascending order.
     fn aside_numbers(&self) -> io::Result<Vec<u64>> {
         let mut numbers = Vec::new();
@@ -279,6 +300,7 @@ impl NodeStorage for DataDirectory {
             BackendKind::Memory => unreachable!("cluster.log_store names a store on disk"),
         };
         identity::confirm_log(&self.path)?;
+        self.make_private().map_err(|error| self.unusable(error))?;
         for file in self.files_beside_the_log()? {
             log.watch_file(file);
         }

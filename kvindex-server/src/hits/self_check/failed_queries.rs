@@ -51,7 +51,8 @@ pub(crate) enum QueryFailure {
         token: String,
         tenant: Option<String>,
     },
-    /// The token is missing, unknown or expired (401).
+    /// The token is missing, unknown or expired (401), or a node without tokens has refused another
+    /// machine (403).
     Unauthenticated,
 }
 
@@ -184,8 +185,9 @@ impl QueryFailure {
             ),
             Self::Unauthenticated => (
                 "queries_unauthenticated",
-                format!("{queries} were refused with status 401."),
-                "Look for a router whose token is missing, revoked or expired.",
+                format!("{queries} were refused for lack of a valid token."),
+                "Look for a router whose token is missing, revoked or expired. A node without access.file answers \
+                 other machines only with access.remote_queries.",
             ),
         }
     }

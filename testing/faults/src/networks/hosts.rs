@@ -59,6 +59,7 @@ impl<'a> Hosts<'a> {
             ]);
             command.arg(format!("{listen}:9591"));
             command.args(["--access-remote-changes", "true"]);
+            command.args(["--cluster-allow-plaintext", "true"]);
             command.args(["--cluster-size", "2", "--cluster-shards", "1"]);
             command.args(["--cluster-peers", "one.test:9591,two.test:9591"]);
             if advertised == Advertised::Name {

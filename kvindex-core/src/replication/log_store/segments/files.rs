@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::catalog::RecordLocation;
 use crate::replication::log_store::data_dir::gone;
 use crate::replication::open_files::MAX_OPEN_SEGMENTS;
+use crate::replication::private_files::open_private;
 
 const EXTENSION: &str = ".segment";
 
@@ -86,7 +87,7 @@ impl SegmentFiles {
             open.close_oldest_if_full();
             let mut options = File::options();
             options.read(true).append(true).create(true);
-            let file = Arc::new(options.open(self.path(segment))?);
+            let file = Arc::new(open_private(&mut options, &self.path(segment))?);
             open.0.insert(segment, Arc::clone(&file));
             file
         };
