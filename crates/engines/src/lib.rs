@@ -58,7 +58,8 @@ pub use requests::media::{
     MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia,
 };
 pub use requests::models::{
-    EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, select_model,
+    EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, UnlistedNames,
+    select_model,
 };
 pub use requests::needle::Needle;
 pub use requests::outline::{BYTES_PER_TOKEN, EmbeddedMedia, MEDIA_BYTES, Outline, PrefixKey};

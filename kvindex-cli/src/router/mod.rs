@@ -10,7 +10,7 @@ mod serving;
 use anyhow::Context;
 use clap::Args;
 use kvindex_client::{Client, ClientConfig};
-use kvindex_engines::{EngineAddress, TransferOptions};
+use kvindex_engines::{EngineAddress, TransferOptions, UnlistedNames};
 use kvindex_gateway::{GatewayOptions, Policy, ProbeKey, QueueOptions, Rules};
 use kvindex_net::{
     ClientAuth, ServerName, ServerTrust, TlsError, TlsFile, TlsFiles, examine_public_certificate,
@@ -56,6 +56,13 @@ pub(crate) struct GatewayArgs {
     /// Let a request's `priority` field also move it ahead of other flows; only for trusted clients
     #[arg(long)]
     trust_body_priority: bool,
+    /// Let a fleet with one model answer requests for any model name
+    ///
+    /// By default, a name that no engine lists goes only to vLLM, which checks it. SGLang and
+    /// llama.cpp check no name, so with this flag they also answer in place of a second model that
+    /// is still loading, or has left.
+    #[arg(long)]
+    any_model_name: bool,
     /// Send even short prompts through a prefill engine, for decode engines or proxies that need
     /// one
     #[arg(long)]
@@ -219,6 +226,11 @@ impl GatewayArgs {
             render_service: self.render_service.clone(),
             explain_headers: self.explain_headers,
             memory_budget_bytes: self.memory_budget,
+            unlisted_names: if self.any_model_name {
+                UnlistedNames::AllEngines
+            } else {
+                UnlistedNames::CheckingEngines
+            },
             policy: self.policy,
             queue: QueueOptions {
                 timeout: self.queue_timeout,

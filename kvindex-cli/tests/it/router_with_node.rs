@@ -141,6 +141,22 @@ fn unknown_model_gets_503_until_every_listed_engine_has_answered() {
 }
 
 #[test]
+fn engine_that_checks_no_name_answers_for_a_loading_model_only_with_the_flag() {
+    let small = ScriptedEngine::without_routes();
+    small.answer("/v1/models", Json(json!({"data": [{"id": "small"}]})));
+    small.answer("/v1/completions", Json(json!({"id": "small"})));
+    let small_address = small.address().to_string();
+    let loading = ReservedPort::new().unwrap();
+    let loading_address = loading.address().to_string();
+    for (flags, status) in [(&[][..], 503), (&["--any-model-name"][..], 200)] {
+        let mut command = router_command(&[&small_address, &loading_address]);
+        let router = KVINDEX.start_server(command.args(flags));
+        wait_until_served(&router, "small");
+        assert_eq!(completion(&router, "big").send_blocking().status, status);
+    }
+}
+
+#[test]
 fn router_serves_and_stops_while_nothing_reads_its_log() {
     let engine = plain_engine("m");
     let (_unread, log) = std::io::pipe().unwrap();

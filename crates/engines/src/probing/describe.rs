@@ -128,8 +128,6 @@ pub struct ModelList {
     /// Whether the model cards (the entries of the list) have the field `parent`, which is set for
     /// an adapter and null for the base model.
     marks_adapters: bool,
-    /// The engine kind from the first card's `owned_by`, if present.
-    owner: Option<EngineKind>,
     /// The directory or repository of the base model. SGLang reports the model's name instead.
     root: Option<String>,
 }
@@ -181,10 +179,10 @@ impl ModelList {
             served: ServedModels {
                 adapter_paths: adapter_paths(&cards),
                 longest_sequence: cards.iter().filter_map(ModelCard::longest_sequence).max(),
+                software: owner.map(kind_of_owner),
                 ..ServedModels::default()
             },
             marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
-            owner: owner.map(kind_of_owner),
             root: root
                 .filter(|path| path.len() <= MAX_PATH_BYTES)
                 .map(str::to_owned),
@@ -363,7 +361,10 @@ impl Questions {
     async fn ask_required(&self) -> Result<EngineDescription, DescribeError> {
         let models = self.models().await?;
         let mut description = EngineDescription {
-            kind: models.owner.filter(|owner| *owner != EngineKind::Other),
+            kind: models
+                .served
+                .software
+                .filter(|kind| *kind != EngineKind::Other),
             models,
             ..Default::default()
         };
@@ -395,7 +396,8 @@ impl Questions {
         description.events = publishers.and_then(event_sources::parse_vllm);
         // Other servers have `/version` too, so the route identifies vLLM only if the model list
         // has no `owned_by`.
-        let has_vllm_version = description.version.is_some() && description.models.owner.is_none();
+        let has_vllm_version =
+            description.version.is_some() && description.models.served.software.is_none();
         if has_vllm_version || description.events.is_some() {
             description.kind = Some(EngineKind::Vllm);
         }

@@ -4,6 +4,9 @@ use kvindex_core::EngineKind;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The value of `model` that SGLang assumes if a request has none. Its examples also send it.
+const SGLANG_DEFAULT_NAME: &str = "default";
+
 /// What an engine lists in `/v1/models`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedModels {
@@ -16,6 +19,9 @@ pub struct ServedModels {
     /// The engine's `max_model_len`, if reported: the maximum tokens of a prompt and its output
     /// together.
     pub longest_sequence: Option<u32>,
+    /// The software that the engine has identified itself as. Unlike [`EngineModel::kind`], it is
+    /// never a default.
+    pub software: Option<EngineKind>,
 }
 
 /// What is known about the model of one engine.
@@ -55,9 +61,20 @@ pub enum NameListing {
     Unlisted,
 }
 
+/// Which engines of a fleet with one model get a request whose name no engine lists.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum UnlistedNames {
+    /// Only the engines that refuse a name which they do not serve. Any other engine would answer
+    /// in place of a model that is still loading, or has left.
+    #[default]
+    CheckingEngines,
+    /// All engines, so the model answers to any name that its engines accept.
+    AllEngines,
+}
+
 /// No engine serves a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no engine serves the model {0:?}")]
+#[error("no engine serves the model {0:?}; GET /v1/models lists the names")]
 pub struct UnknownModel(pub String);
 
 impl EngineModel {
@@ -65,6 +82,20 @@ impl EngineModel {
     #[must_use]
     pub fn longest_sequence(&self) -> Option<u32> {
         self.served.as_ref()?.longest_sequence
+    }
+
+    /// Returns true if the engine is known to refuse a name that it does not serve. Only vLLM does.
+    /// SGLang and llama.cpp answer any name with their model.
+    fn checks_names(&self) -> bool {
+        self.software() == Some(EngineKind::Vllm)
+    }
+
+    fn software(&self) -> Option<EngineKind> {
+        self.served.as_ref()?.software
+    }
+
+    fn is_sglang(&self) -> bool {
+        self.software().unwrap_or(self.kind) == EngineKind::Sglang
     }
 
     fn names(&self) -> impl Iterator<Item = &String> {
@@ -114,18 +145,22 @@ impl EngineModel {
 /// Returns the engines that serve `name`. O(engines × their names).
 ///
 /// An adapter's name selects the engines that list it. A model's name also selects engines of that
-/// model that have not listed their names yet. If no engine lists the name and all serve the same
-/// model, all are selected, so that an engine decides how to respond.
+/// model that have not listed their names yet.
+///
+/// A name that no engine lists selects the engines that list no names. If all engines serve the
+/// same model, it also selects those that `unlisted` allows, because vLLM may load an adapter of
+/// that name. In such a fleet, SGLang's `default` selects the SGLang engines.
 ///
 /// Engines that share a name may have different models in the index, for example a canary that was
 /// started with `--served-model-name canary m`. The selected model is then the one indexed under
 /// the requested name, or else the one with the most engines.
 ///
 /// # Errors
-/// If the engines have several models, all have listed their names, and none has this one.
+/// If the name selects no engine.
 pub fn select_model<E>(
     engines: Vec<E>,
     name: Option<&str>,
+    unlisted: UnlistedNames,
     model_of: impl Fn(&E) -> &EngineModel,
 ) -> Result<ModelSelection<E>, UnknownModel> {
     let models: Vec<_> = engines.iter().map(&model_of).collect();
@@ -150,6 +185,8 @@ pub fn select_model<E>(
     let mut naming = models.clone();
     naming.retain(|model| model.has_name(name));
     let named_model = main_model(&naming, name);
+    let is_sglang_default =
+        name == SGLANG_DEFAULT_NAME && models.iter().any(|model| model.is_sglang());
     let is_selected = |model: &EngineModel| {
         let is_silent = model.served.is_none();
         match listing {
@@ -159,13 +196,19 @@ pub fn select_model<E>(
                 model.has_name(name) || is_silent && may_be_of_model
             }
             NameListing::Adapter => model.has_adapter(name),
-            NameListing::Unlisted => has_one_model || is_silent,
+            NameListing::Unlisted if has_one_model && unlisted == UnlistedNames::AllEngines => true,
+            NameListing::Unlisted if has_one_model && is_sglang_default => model.is_sglang(),
+            NameListing::Unlisted => {
+                // SGLang always has a list, so a silent one has only not been read yet.
+                let lists_no_names = is_silent && !model.is_sglang();
+                lists_no_names || has_one_model && model.checks_names()
+            }
         }
     };
 
     let mut selected = models;
     selected.retain(|model| is_selected(model));
-    if selected.is_empty() && !has_one_model {
+    if selected.is_empty() {
         return Err(UnknownModel(name.into()));
     }
     let model = match listing {
@@ -230,6 +273,7 @@ mod tests {
         let served = Some(ServedModels {
             names: owned(names),
             adapters: owned(adapters),
+            software: Some(kind),
             ..ServedModels::default()
         });
         EngineModel {
@@ -241,9 +285,12 @@ mod tests {
 
     /// Formats the selected engines' positions, the model and the adapter as one string.
     fn select(engines: &[EngineModel], name: Option<&str>) -> String {
-        match select_model(engines.iter().enumerate().collect(), name, |(_, model)| {
-            model
-        }) {
+        select_with(engines, name, UnlistedNames::default())
+    }
+
+    fn select_with(engines: &[EngineModel], name: Option<&str>, unlisted: UnlistedNames) -> String {
+        let numbered = engines.iter().enumerate().collect();
+        match select_model(numbered, name, unlisted, |(_, model)| model) {
             Ok(ModelSelection {
                 engines,
                 model,
@@ -260,7 +307,7 @@ mod tests {
                     adapter.as_deref().unwrap_or("-")
                 )
             }
-            Err(error) => error.to_string(),
+            Err(UnknownModel(_)) => "unknown".to_owned(),
         }
     }
 
@@ -277,13 +324,51 @@ mod tests {
             ("sql", "1 a sql"),
             ("b:7b", "2 b:7b -"),
             ("b:7b:chat", "2 b:7b chat"),
-            ("c", r#"no engine serves the model "c""#),
+            ("c", "unknown"),
         ] {
             assert_eq!(select(&engines, Some(name)), expected, "{name}");
         }
         assert_eq!(select(&engines, None), "012 - -");
         assert_eq!(select(&engines[..2], Some("new")), "01 a new");
         assert_eq!(select(&engines[2..], Some("default")), "0 b:7b -");
+    }
+
+    #[test]
+    fn unlisted_name_selects_no_engine_that_would_answer_it_with_another_model() {
+        let vllm = engine(EngineKind::Vllm, &["m"], &[]);
+        let sglang = engine(EngineKind::Sglang, &["m"], &[]);
+        let other = engine(EngineKind::Other, &["m"], &[]);
+        let second_model = engine(EngineKind::Sglang, &["n"], &[]);
+        let mut assumed_vllm = vllm.clone();
+        assumed_vllm.served.as_mut().unwrap().software = None;
+        let mut unread_sglang = sglang.clone();
+        unread_sglang.served = None;
+        let mut without_list = other.clone();
+        without_list.served = None;
+        // The engines for `big`, for `default`, and for `big` if a model answers to any name.
+        let cases: [(&[&EngineModel], [&str; 3]); 9] = [
+            (&[&vllm], ["0", "0", "0"]),
+            (&[&sglang], ["unknown", "0", "0"]),
+            (&[&other], ["unknown", "unknown", "0"]),
+            (&[&assumed_vllm], ["unknown", "unknown", "0"]),
+            (&[&unread_sglang], ["unknown", "0", "0"]),
+            (&[&without_list], ["0", "0", "0"]),
+            (&[&sglang, &vllm, &other], ["1", "0", "012"]),
+            (&[&vllm, &second_model], ["unknown"; 3]),
+            (&[&unread_sglang, &second_model], ["unknown"; 3]),
+        ];
+        for (fleet, expected) in cases {
+            let fleet: Vec<EngineModel> = fleet.iter().copied().cloned().collect();
+            let selected = [
+                select(&fleet, Some("big")),
+                select(&fleet, Some("default")),
+                select_with(&fleet, Some("big"), UnlistedNames::AllEngines),
+            ];
+            let positions = selected
+                .each_ref()
+                .map(|text| text.split(' ').next().unwrap());
+            assert_eq!(positions, expected, "{fleet:?}");
+        }
     }
 
     #[test]

@@ -88,7 +88,10 @@ impl Engine {
             v1::EngineKind::Sglang => EngineKind::Sglang,
             v1::EngineKind::Other => EngineKind::Other,
         };
+        // vLLM is also the default kind, so only a version shows that the engine is one.
+        let is_assumed = kind == EngineKind::Vllm && worker.engine_version.is_none();
         let names = |served: &v1::Served| ServedModels {
+            software: (!is_assumed).then_some(kind),
             names: served.names.clone(),
             adapters: served.adapters.clone(),
             longest_sequence: Some(served.max_model_len).filter(|tokens| *tokens > 0),

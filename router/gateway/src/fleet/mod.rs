@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use kvindex_client::{Client, v1};
 use kvindex_core::EngineKind;
 use kvindex_core::hash::{HashScheme, ItemForm};
-use kvindex_engines::{EngineCall, EngineClient, EngineReader, ServedModels};
+use kvindex_engines::{EngineCall, EngineClient, EngineReader, ServedModels, UnlistedNames};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::ServerTrust;
 use kvindex_scheduler::EngineRole;
@@ -89,6 +89,7 @@ struct FleetState {
     /// The P/D proxy for prefill and decode engines whose workers specify none.
     default_proxy: Option<String>,
     own_lists: OwnLists,
+    unlisted_names: UnlistedNames,
     snapshot: Arc<FleetSnapshot>,
 }
 
@@ -98,13 +99,18 @@ impl Fleet {
         form: AddressForm,
         trust: &ServerTrust,
         rules: Rules,
+        unlisted_names: UnlistedNames,
     ) -> Arc<Self> {
+        let state = FleetState {
+            unlisted_names,
+            ..FleetState::default()
+        };
         Arc::new(Self {
             client,
             http: EngineClient::with_trust(trust.clone()),
             reader: EngineReader::with_trust(trust.clone()),
             form,
-            state: RwLock::default(),
+            state: RwLock::new(state),
             refreshing: tokio::sync::Mutex::default(),
             scheduler: LocalScheduler::new(),
             supervisor: Supervisor::new(rules),
@@ -360,7 +366,7 @@ impl FleetState {
         let is_unchanged = self.snapshot.engines().map(Arc::as_ref).eq(&engines);
         if !is_unchanged {
             let engines = engines.into_iter().map(Arc::new).collect();
-            self.snapshot = Arc::new(FleetSnapshot::new(engines, scheduler));
+            self.snapshot = Arc::new(FleetSnapshot::new(engines, scheduler, self.unlisted_names));
             supervisor.set_engines(self.snapshot.engines());
             for engine in self.snapshot.engines() {
                 scheduler.set_cache_tokens(engine);

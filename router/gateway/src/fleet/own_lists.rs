@@ -46,6 +46,7 @@ impl OwnLists {
         add_missing(&mut served.names, &own.names);
         add_missing(&mut served.adapters, &own.adapters);
         served.longest_sequence = served.longest_sequence.or(own.longest_sequence);
+        served.software = own.software.or(served.software);
         engine.has_own_list = engine.model.served.as_ref() != Some(&served);
         engine.model.served = Some(served);
     }

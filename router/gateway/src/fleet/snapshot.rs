@@ -5,7 +5,7 @@
 
 use kvindex_client::{EngineList, EngineSelection, ListedEngine};
 use kvindex_core::EngineKind;
-use kvindex_engines::{ModelSelection, NameListing, UnknownModel, select_model};
+use kvindex_engines::{ModelSelection, NameListing, UnknownModel, UnlistedNames, select_model};
 use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet};
 use quick_cache::sync::Cache;
 use std::collections::{BTreeSet, HashMap};
@@ -29,6 +29,7 @@ pub(crate) struct FleetSnapshot {
     models: HashMap<Option<String>, Arc<ModelEngines>>,
     /// Cached selections, keyed by the model name in a request.
     selections: Cache<Option<String>, Arc<Selection>>,
+    unlisted_names: UnlistedNames,
 }
 
 /// An engine with the ids of its ranks.
@@ -100,13 +101,17 @@ impl ModelEngines {
 
 impl Default for FleetSnapshot {
     fn default() -> Self {
-        Self::new(Vec::new(), &LocalScheduler::new())
+        Self::new(Vec::new(), &LocalScheduler::new(), UnlistedNames::default())
     }
 }
 
 impl FleetSnapshot {
     /// Builds a snapshot of `engines`, and registers them with `scheduler`. O(ranks × models).
-    pub(super) fn new(engines: Vec<Arc<Engine>>, scheduler: &LocalScheduler) -> Self {
+    pub(super) fn new(
+        engines: Vec<Arc<Engine>>,
+        scheduler: &LocalScheduler,
+        unlisted_names: UnlistedNames,
+    ) -> Self {
         let ids = scheduler.set_engines(&engines);
         let mut snapshot = Self {
             engines: Vec::new(),
@@ -115,6 +120,7 @@ impl FleetSnapshot {
             by_address: HashMap::new(),
             models: HashMap::new(),
             selections: Cache::new(MAX_SELECTIONS),
+            unlisted_names,
         };
         let indexed = engines.iter().map(|engine| engine.model.indexed.clone());
         let models: BTreeSet<_> = indexed.chain([None]).collect();
@@ -217,7 +223,9 @@ impl FleetSnapshot {
     ) -> Result<Arc<Selection>, UnknownModel> {
         let mut allowed = self.engines.clone();
         allowed.retain(|numbered| is_allowed(&numbered.engine));
-        let selected = select_model(allowed.clone(), name, |numbered| &numbered.engine.model)?;
+        let selected = select_model(allowed.clone(), name, self.unlisted_names, |numbered| {
+            &numbered.engine.model
+        })?;
         let mut selection = self.prepare(selected.clone());
         if selected.listing == NameListing::Adapter && selected.model.is_some() {
             allowed.retain(|numbered| {

@@ -25,7 +25,7 @@ mod transfers;
 mod waking;
 
 use kvindex_client::Client;
-use kvindex_engines::{EngineAddress, TransferOptions};
+use kvindex_engines::{EngineAddress, TransferOptions, UnlistedNames};
 use kvindex_net::{LogThrottle, ServerTrust, Tasks};
 use kvindex_scheduler::Policy;
 use std::sync::Arc;
@@ -85,6 +85,8 @@ pub struct GatewayOptions {
     pub explain_headers: bool,
     /// Memory for connections, requests and unread responses.
     pub memory_budget_bytes: usize,
+    /// Which engines get a request whose model name no engine lists.
+    pub unlisted_names: UnlistedNames,
     /// How engines are chosen.
     pub policy: Policy,
     /// Priorities, and the time for which a request may wait.
@@ -108,6 +110,7 @@ impl Default for GatewayOptions {
             rules: Rules::default(),
             explain_headers: false,
             memory_budget_bytes: DEFAULT_MEMORY_BUDGET_BYTES,
+            unlisted_names: UnlistedNames::default(),
             policy: Policy::Cost,
             queue: QueueOptions::default(),
             always_split: false,
@@ -143,7 +146,13 @@ impl Pipeline {
         options: &GatewayOptions,
         form: AddressForm,
     ) -> Arc<Self> {
-        let fleet = Fleet::new(client.clone(), form, &options.engine_trust, options.rules);
+        let fleet = Fleet::new(
+            client.clone(),
+            form,
+            &options.engine_trust,
+            options.rules,
+            options.unlisted_names,
+        );
         Arc::new(Self {
             status: GatewayStatus::new(front, &client),
             client,

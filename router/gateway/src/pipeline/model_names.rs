@@ -75,7 +75,7 @@ pub(super) struct ModelNames {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finding {
-    /// An engine accepted the name without listing it, as SGLang does with any name. Requests for
+    /// An engine accepted the name without listing it, as SGLang does with `default`. Requests for
     /// it trigger no refresh.
     AcceptedUnlisted {
         at: Instant,
@@ -146,9 +146,7 @@ impl ModelNames {
     pub(super) async fn look_up(self: &Arc<Self>, name: &str) -> Option<RequestedName> {
         let mut listing = self.listing(name);
         let mut list_refresh = None;
-        if listing == NameListing::Unlisted
-            && !matches!(self.finding(name), Some(Finding::AcceptedUnlisted { .. }))
-        {
+        if listing == NameListing::Unlisted && !self.is_accepted_unlisted(name) {
             // Allow twice the timeout: the request may first wait for a refresh that began before
             // it arrived, and then for its own.
             let fresh = timeout(2 * self.refresh_timeout, self.refresh_lists(name));
@@ -166,6 +164,13 @@ impl ModelNames {
     fn listing(&self, name: &str) -> NameListing {
         let selection = self.fleet.snapshot().select(Some(name));
         selection.map_or(NameListing::Unlisted, |selection| selection.listing)
+    }
+
+    /// Returns true if an engine has accepted the unlisted name, and the name still selects an
+    /// engine. It may select none once the fetched list that identified the engine has expired.
+    fn is_accepted_unlisted(&self, name: &str) -> bool {
+        matches!(self.finding(name), Some(Finding::AcceptedUnlisted { .. }))
+            && self.fleet.snapshot().select(Some(name)).is_ok()
     }
 
     fn finding(&self, name: &str) -> Option<Finding> {

@@ -28,4 +28,5 @@ mod sessions;
 mod short_prompts;
 mod traffic;
 mod transfer_options;
+mod unlisted_names;
 mod worker;

@@ -6,7 +6,7 @@
 
 use axum::http::StatusCode;
 use futures_util::{StreamExt, stream};
-use kvindex_engines::{EngineCall, RequestBody, select_model};
+use kvindex_engines::{EngineCall, RequestBody};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,11 +88,12 @@ impl StoredResponses {
         if let Some(owner) = self.owners.get(id) {
             return Some(owner);
         }
-        let mut engines = select_model(fleet.all(), request.model.as_deref(), |engine| {
-            &engine.model
-        })
-        .ok()?
-        .engines;
+        let selection = fleet.snapshot().select(request.model.as_deref()).ok()?;
+        let mut engines: Vec<_> = selection
+            .engines
+            .iter()
+            .map(|numbered| Arc::clone(&numbered.engine))
+            .collect();
         engines.retain(|engine| {
             engine.role.responds() && engine.state.condition() != Condition::Unreachable
         });
