@@ -31,6 +31,7 @@ both_ways = pytest.mark.parametrize("by", ["metadata", "header"])
 
 STORY = "Once upon a time" * 32
 PAIR_HEADERS = [
+    "x-llm-d-prefiller-host-port",
     "x-prefiller-host-port",
     "x-openfuyao-prefill-pod-address-port",
     "x-openfuyao-decode-pod-address-port",
@@ -541,6 +542,9 @@ def test_a_clients_own_routing_headers_and_transfer_fields_have_no_effect(by):
         *PAIR_HEADERS,
         "x-data-parallel-rank",
         "x-data-parallel-host-port",
+        "x-llm-d-encoder-hosts-ports",
+        "x-llm-d-kv-cache-source-host-port",
+        "x-llm-d-pin-host-port",
     ]
     echo = gateway.json(headers=dict.fromkeys(names, gateway.engines[0].address))
     assert echo["engine"] == gateway.engines[1].address
@@ -592,6 +596,7 @@ def test_the_decode_pod_is_the_destination_and_headers_name_the_pair(pods):
         echo = gateway.json()
         assert echo["engine"] == decode
         assert [echo["headers"].get(name) for name in PAIR_HEADERS] == [
+            prefill,
             prefill,
             prefill,
             decode,

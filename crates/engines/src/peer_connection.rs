@@ -15,10 +15,14 @@ use crate::probing::reader::{AskedEngine, EngineReader, on_reader_thread};
 use crate::workers::PeerAddress;
 
 const RANK_HEADER: &str = "x-data-parallel-rank";
-/// The header that names the source of a pull for llm-d's sidecar. A header is needed because the
-/// sidecar overwrites `kv_transfer_params`. The value is the source's HTTP address. From its port,
-/// the sidecar derives the source's rank and the port that serves pulls.
-pub const SIDECAR_SOURCE_HEADER: &str = "x-kv-cache-source-host-port";
+/// The header that names the source of a pull for llm-d's sidecar, in the spelling of llm-d 1.0 and
+/// in the earlier one. A header is needed because the sidecar overwrites `kv_transfer_params`. The
+/// value is the source's HTTP address. From its port, the sidecar derives the source's rank and the
+/// port that serves pulls.
+pub const SIDECAR_SOURCE_HEADERS: [&str; 2] = [
+    "x-llm-d-kv-cache-source-host-port",
+    "x-kv-cache-source-host-port",
+];
 
 /// Returns the keys of `kv_transfer_params` that make an engine pull from `source`. No other
 /// running transfer may have the same `transfer_id`.
@@ -40,8 +44,8 @@ pub struct ConnectingRequest<'a> {
     pub rank_header: u32,
     /// The peer.
     pub peer: &'a PeerAddress,
-    /// The value of [`SIDECAR_SOURCE_HEADER`]; `None` if several ranks share the peer's address for
-    /// HTTP.
+    /// The value of [`SIDECAR_SOURCE_HEADERS`]; `None` if several ranks share the peer's address
+    /// for HTTP.
     pub peer_http_address: Option<&'a str>,
     /// A random number, so that no other transfer has the same id.
     pub transfer_id: u64,
@@ -69,7 +73,9 @@ impl ConnectingRequest<'_> {
         if let Some(address) = self.peer_http_address
             && let Ok(value) = HeaderValue::from_str(address)
         {
-            engine.headers.insert(SIDECAR_SOURCE_HEADER, value);
+            for name in SIDECAR_SOURCE_HEADERS {
+                engine.headers.insert(name, value.clone());
+            }
         }
         engine.headers.insert(RANK_HEADER, self.rank_header.into());
 

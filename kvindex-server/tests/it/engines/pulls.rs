@@ -202,8 +202,12 @@ async fn plan_has_all_that_a_caller_needs_for_a_pull_that_it_accepts() {
     // llm-d's sidecar takes the port for one of HTTP, and derives the rank from it.
     for (from, to) in [(&source, &puller), (&puller, &source)] {
         for request in from.engine.requests_to(COMPLETIONS) {
-            let named = request.header("x-kv-cache-source-host-port");
-            assert_eq!(named, to.engine.address().to_string());
+            for name in [
+                "x-llm-d-kv-cache-source-host-port",
+                "x-kv-cache-source-host-port",
+            ] {
+                assert_eq!(request.header(name), to.engine.address().to_string());
+            }
         }
     }
 }

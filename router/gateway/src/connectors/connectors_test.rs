@@ -10,7 +10,7 @@ use strum::VariantArray;
 
 use super::*;
 use crate::fleet::Engine;
-use crate::headers::{DECODE, LLMD_PREFILL, LLMD_SOURCE, PREFILL, is_reserved};
+use crate::headers::{DECODE, PREFILL, is_reserved};
 
 /// Returns the engine at `host:8000`, whose peer tier is at `host-peer:5710`.
 fn engine(host: &str, connectors: &[Connector]) -> Engine {
@@ -258,8 +258,10 @@ fn sidecars_get_a_pair_and_its_source_in_headers_that_no_client_can_set() {
     let plan = pair(Connector::Nixl).with_pull(pull());
     let request = for_gateway(&plan, Some(Api::Chat), Some(body(&json!({}))));
     let expected = [
-        (LLMD_PREFILL, "p:8000"),
-        (LLMD_SOURCE, "source:8000"),
+        ("x-llm-d-prefiller-host-port", "p:8000"),
+        ("x-prefiller-host-port", "p:8000"),
+        ("x-llm-d-kv-cache-source-host-port", "source:8000"),
+        ("x-kv-cache-source-host-port", "source:8000"),
         (PREFILL, "p:8000"),
         (DECODE, "d:8000"),
     ];

@@ -228,16 +228,24 @@ async fn request_whose_pull_would_seem_to_fail_gets_none() {
 #[tokio::test(flavor = "multi_thread")]
 async fn picker_pulls_only_while_no_engine_that_the_gateway_may_try_has_other_weights() {
     let peers = Peers::start(Front::Picker, gateway_options()).await;
-    let headers = [(":path", PATH), (LLMD_SOURCE, "forged:1")];
+    let headers = [
+        (":path", PATH),
+        (LLMD_SOURCE[0], "forged:1"),
+        (LLMD_SOURCE[1], "forged:2"),
+    ];
     let forwarded = peers.pick(&headers, &request()).await;
     let source = peers.source.address().to_string();
-    assert_eq!(forwarded.header(LLMD_SOURCE), Some(source.as_str()));
+    for name in LLMD_SOURCE {
+        assert_eq!(forwarded.header(name), Some(source.as_str()));
+    }
     let puller = peers.puller.address().to_string();
     assert_eq!(forwarded.header(DESTINATION), Some(puller.as_str()));
 
     let _other = add(&peers.rig, "other", 5730, "v2").await;
     let forwarded = peers.pick(&headers, &request()).await;
-    assert_eq!(forwarded.header(LLMD_SOURCE), None);
+    for name in LLMD_SOURCE {
+        assert_eq!(forwarded.header(name), None);
+    }
     assert_eq!(source_port(&forwarded.body), None);
 }
 
