@@ -77,10 +77,14 @@ impl Offer {
 pub struct Candidate {
     /// The engine.
     pub engine: EngineId,
-    /// The engine's role. A decode engine whose group has no prefill engine serves whole requests.
+    /// The engine's role. A decode engine without a prefill engine to pair with serves whole
+    /// requests.
     pub role: EngineRole,
     /// The engine's P/D group. All engines without a group form one group.
     pub group: Option<Arc<str>>,
+    /// The number by which [`Candidates::new`] asks which engines of its group this one may pair
+    /// with.
+    pub class: usize,
 }
 
 impl Candidate {
@@ -91,6 +95,7 @@ impl Candidate {
             engine,
             role: EngineRole::Aggregate,
             group: None,
+            class: 0,
         }
     }
 
@@ -107,12 +112,21 @@ impl Candidate {
         self.group = group.into();
         self
     }
+
+    /// Sets the class. Engines of one class may pair with the same engines.
+    #[must_use]
+    pub fn with_class(mut self, class: usize) -> Self {
+        self.class = class;
+        self
+    }
 }
 
 /// A set of candidates, sorted by role and group.
 ///
 /// Building the set takes O(engines × log groups), so reuse it until the fleet changes. If an
-/// engine is listed twice, its first entry wins. Encoders are left out.
+/// engine is listed twice, its first entry wins. Encoders are left out. In a set that is collected
+/// from an iterator, all prefill and decode engines of a group may pair; [`Candidates::new`]
+/// restricts that.
 ///
 /// ```
 /// use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineRole};
@@ -131,11 +145,87 @@ pub struct Candidates {
     pub(crate) decode: EngineSet,
     /// The engines of each group, in the order of the groups' names.
     pub(crate) groups: Vec<Vec<EngineId>>,
-    /// Each engine's position in `groups`, indexed by `EngineId`.
-    group_numbers: Vec<u32>,
+    cohorts: Vec<Cohort>,
+    /// Each engine's position in `cohorts`, indexed by `EngineId`.
+    cohort_numbers: Vec<u32>,
+}
+
+/// The engines with the same group, role and class.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Cohort {
+    members: Vec<EngineId>,
+    /// The positions of the cohorts whose engines may pair with these.
+    partners: Vec<usize>,
 }
 
 impl Candidates {
+    /// Creates a set in which a prefill and a decode engine of one group may pair only if
+    /// `may_pair` returns true for their [classes](Candidate::class), in that order. The relation
+    /// need not be transitive. `may_pair` is called once for each two such classes of a group.
+    #[must_use]
+    pub fn new(
+        listed: impl IntoIterator<Item = Candidate>,
+        may_pair: impl Fn(usize, usize) -> bool,
+    ) -> Self {
+        let mut candidates = Self::default();
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for mut candidate in listed {
+            let engine = candidate.engine;
+            if candidates.all.contains(engine) {
+                continue;
+            }
+            match candidate.role {
+                EngineRole::Aggregate => {}
+                EngineRole::Prefill => candidates.prefill.insert(engine),
+                EngineRole::Decode => candidates.decode.insert(engine),
+                EngineRole::Encode => continue,
+            }
+            candidates.all.insert(engine);
+            let group = candidate.group.take();
+            groups.entry(group).or_default().push(candidate);
+        }
+        let highest = candidates.all.iter().last();
+        candidates.cohort_numbers = vec![0; highest.map_or(0, |engine| engine.index() + 1)];
+        for members in groups.into_values() {
+            candidates.add_group(&members, &may_pair);
+        }
+        candidates
+    }
+
+    fn add_group(&mut self, members: &[Candidate], may_pair: &dyn Fn(usize, usize) -> bool) {
+        let engines = members.iter().map(|member| member.engine);
+        self.groups.push(engines.collect());
+        self.add_cohorts(members, EngineRole::Aggregate);
+        let prefills = self.add_cohorts(members, EngineRole::Prefill);
+        let decodes = self.add_cohorts(members, EngineRole::Decode);
+        for (&prefill_class, &prefill) in &prefills {
+            for (&decode_class, &decode) in &decodes {
+                if may_pair(prefill_class, decode_class) {
+                    self.cohorts[prefill].partners.push(decode);
+                    self.cohorts[decode].partners.push(prefill);
+                }
+            }
+        }
+    }
+
+    /// Adds the `members` with this role to new cohorts. Returns the cohort of each class.
+    fn add_cohorts(&mut self, members: &[Candidate], role: EngineRole) -> BTreeMap<usize, usize> {
+        let mut numbers = BTreeMap::new();
+        for member in members.iter().filter(|member| member.role == role) {
+            let next = self.cohorts.len();
+            let number = *numbers.entry(member.class).or_insert(next);
+            if number == next {
+                self.cohorts.push(Cohort {
+                    members: Vec::new(),
+                    partners: Vec::new(),
+                });
+            }
+            self.cohorts[number].members.push(member.engine);
+            self.cohort_numbers[member.engine.index()] = number as u32;
+        }
+        numbers
+    }
+
     /// Returns all engines.
     #[must_use]
     pub fn engines(&self) -> &EngineSet {
@@ -148,52 +238,70 @@ impl Candidates {
         &self.prefill
     }
 
+    /// Returns the `engines` that may pair with one of `partners`. O(engines + partners).
+    ///
+    /// # Panics
+    /// May panic if one of the engines is no candidate.
+    #[must_use]
+    pub fn with_partner(&self, engines: &EngineSet, partners: &EngineSet) -> EngineSet {
+        if engines.is_empty() || partners.is_empty() {
+            return EngineSet::default();
+        }
+        let mut is_present = vec![false; self.cohorts.len()];
+        for partner in partners.iter() {
+            is_present[self.cohort_number(partner)] = true;
+        }
+        let has_partner: Vec<bool> = self
+            .cohorts
+            .iter()
+            .map(|cohort| cohort.partners.iter().any(|partner| is_present[*partner]))
+            .collect();
+        engines
+            .iter()
+            .filter(|engine| has_partner[self.cohort_number(*engine)])
+            .collect()
+    }
+
     pub(crate) fn heap_bytes(&self) -> usize {
         let sets = self.all.heap_bytes() + self.prefill.heap_bytes() + self.decode.heap_bytes();
         let groups = self.groups.len() * size_of::<Vec<EngineId>>();
-        sets + groups + (self.all.len() + self.group_numbers.len()) * size_of::<u32>()
+        let cohort_bytes =
+            |cohort: &Cohort| size_of::<Cohort>() + size_of_val(&cohort.partners[..]);
+        let cohorts: usize = self.cohorts.iter().map(cohort_bytes).sum();
+        // Each engine is in one group and in one cohort.
+        let numbers = 2 * self.all.len() + self.cohort_numbers.len();
+        sets + groups + cohorts + numbers * size_of::<u32>()
     }
 
-    /// Returns the engines of a candidate's group.
-    pub(crate) fn group_members(&self, engine: EngineId) -> &[EngineId] {
-        &self.groups[self.group_number(engine)]
+    /// Returns true if two candidates may form a pair.
+    pub(crate) fn may_pair(&self, one: EngineId, other: EngineId) -> bool {
+        self.cohort(one)
+            .partners
+            .contains(&self.cohort_number(other))
     }
 
-    pub(crate) fn group_number(&self, engine: EngineId) -> usize {
-        self.group_numbers[engine.index()] as usize
+    /// Returns the engines that a candidate may pair with.
+    pub(crate) fn partners(&self, engine: EngineId) -> impl Iterator<Item = EngineId> + '_ {
+        let cohorts = self.cohort(engine).partners.iter();
+        cohorts.flat_map(|number| self.cohorts[*number].members.iter().copied())
+    }
+
+    /// Returns the engines with the same group, role and class as a candidate, including it.
+    pub(crate) fn cohort_members(&self, engine: EngineId) -> &[EngineId] {
+        &self.cohort(engine).members
+    }
+
+    fn cohort(&self, engine: EngineId) -> &Cohort {
+        &self.cohorts[self.cohort_number(engine)]
+    }
+
+    fn cohort_number(&self, engine: EngineId) -> usize {
+        self.cohort_numbers[engine.index()] as usize
     }
 }
 
 impl FromIterator<Candidate> for Candidates {
     fn from_iter<I: IntoIterator<Item = Candidate>>(listed: I) -> Self {
-        let mut candidates = Self::default();
-        let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for Candidate {
-            engine,
-            role,
-            group,
-        } in listed
-        {
-            if candidates.all.contains(engine) {
-                continue;
-            }
-            match role {
-                EngineRole::Aggregate => {}
-                EngineRole::Prefill => candidates.prefill.insert(engine),
-                EngineRole::Decode => candidates.decode.insert(engine),
-                EngineRole::Encode => continue,
-            }
-            candidates.all.insert(engine);
-            groups.entry(group).or_default().push(engine);
-        }
-        candidates.groups = groups.into_values().collect();
-        let highest = candidates.all.iter().last();
-        candidates.group_numbers = vec![0; highest.map_or(0, |engine| engine.index() + 1)];
-        for (group, number) in candidates.groups.iter().zip(0..) {
-            for engine in group {
-                candidates.group_numbers[engine.index()] = number;
-            }
-        }
-        candidates
+        Self::new(listed, |_, _| true)
     }
 }

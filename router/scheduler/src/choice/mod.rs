@@ -40,7 +40,7 @@ pub(crate) use usable::Usable;
 /// Maximum number of uncached prompt tokens that a decode engine computes itself, without a prefill
 /// engine. A step on a prefill engine plus the KV transfer handshake would cost about as much.
 const SPLIT_TOKENS: u32 = 256;
-/// Number of decode engines to shortlist from the whole fleet, and from the group of each
+/// Number of decode engines to shortlist from the whole fleet, and from the partners of each
 /// shortlisted prefill engine.
 const LISTED_DECODERS: usize = 4;
 
@@ -230,17 +230,14 @@ impl Chooser<'_> {
         listed.extend(cheapest(&usable.decode, LISTED_DECODERS));
         let mut without_decoder = listed.intersection(&usable.prefill);
         while let Some(prefill) = without_decoder.first() {
-            let group: EngineSet = offer
-                .candidates
-                .group_members(prefill)
-                .iter()
-                .copied()
-                .collect();
+            let partners: EngineSet = offer.candidates.partners(prefill).collect();
             listed.extend(cheapest(
-                &group.intersection(&usable.decode),
+                &partners.intersection(&usable.decode),
                 LISTED_DECODERS,
             ));
-            without_decoder = without_decoder.difference(&group);
+            for alike in offer.candidates.cohort_members(prefill) {
+                without_decoder.remove(*alike);
+            }
         }
         listed.intersection(&computing.union(&usable.decode))
     }
@@ -385,11 +382,10 @@ impl Chooser<'_> {
                     .then(|| self.whole_route(position, &self.decode_costs))
             }
             EngineRole::Prefill => {
-                let group_of =
-                    |position: usize| offer.candidates.group_number(self.engines[position].engine);
-                let decoder = decoders
-                    .iter()
-                    .find(|decoder| group_of(decoder.first) == group_of(position))?;
+                let decoder = decoders.iter().find(|decoder| {
+                    let engine = self.engines[decoder.first].engine;
+                    offer.candidates.may_pair(priced.engine, engine)
+                })?;
                 let first_half = self.first_half(position, &self.costs);
                 Some(PricedRoute {
                     second: Some(decoder.first),

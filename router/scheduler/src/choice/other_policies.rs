@@ -100,7 +100,7 @@ impl OtherPolicies {
 }
 
 /// Returns the engine with the lowest `key` among those that can generate a response, and the
-/// prefill engine with the lowest `key` in the same P/D group, if there is one.
+/// prefill engine with the lowest `key` that may pair with it, if there is one.
 fn lowest_route(
     candidates: &Candidates,
     usable: &Usable,
@@ -109,8 +109,8 @@ fn lowest_route(
     let Some(responder) = usable.responding().iter().min_by_key(|engine| key(*engine)) else {
         return EngineSet::default();
     };
-    let group = candidates.group_members(responder).iter().copied();
-    let prefill = group
+    let prefill = candidates
+        .partners(responder)
         .filter(|engine| usable.prefill.contains(*engine))
         .min_by_key(|engine| key(*engine));
     prefill.into_iter().chain([responder]).collect()

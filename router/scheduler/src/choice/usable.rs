@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::candidates::{Candidates, Offer};
+use crate::candidates::Offer;
 use crate::engine_set::EngineSet;
 use crate::error::NoEngine;
 use crate::ledger::Ledger;
@@ -13,7 +13,7 @@ pub(crate) struct Usable {
     /// Engines that serve whole requests: aggregate ones, and decode engines without a prefill
     /// engine.
     pub(super) whole: EngineSet,
-    /// The prefill and decode engines of the groups that contain both roles.
+    /// The prefill and decode engines that have a usable partner.
     pub(super) prefill: EngineSet,
     pub(super) decode: EngineSet,
 }
@@ -33,7 +33,10 @@ impl Usable {
         let prefill = usable.prefill.intersection(admitted);
         Ok(Self {
             whole: usable.whole.intersection(admitted),
-            decode: with_partner(&pending.offer.candidates, &usable.decode, &prefill),
+            decode: pending
+                .offer
+                .candidates
+                .with_partner(&usable.decode, &prefill),
             prefill,
         })
     }
@@ -65,7 +68,7 @@ impl Usable {
     }
 
     /// Partitions the request's candidate engines (`offer`) that are `available`. With
-    /// `always_split`, a decode engine without a prefill engine in its P/D group is used only if no
+    /// `always_split`, a decode engine without a prefill engine to pair with is used only if no
     /// other engine can decode.
     pub(crate) fn new(
         offer: &Offer,
@@ -79,7 +82,7 @@ impl Usable {
             .difference(&offer.excluded);
         let prefill = all.intersection(&candidates.prefill);
         let decode = all.intersection(&candidates.decode);
-        let paired_decode = with_partner(candidates, &decode, &prefill);
+        let paired_decode = candidates.with_partner(&decode, &prefill);
         let mut whole = all.difference(&prefill).difference(&paired_decode);
         if whole.is_empty() && paired_decode.is_empty() {
             return Err(NoEngine);
@@ -92,7 +95,7 @@ impl Usable {
         }
         Ok(Self {
             whole,
-            prefill: with_partner(candidates, &prefill, &decode),
+            prefill: candidates.with_partner(&prefill, &decode),
             decode: paired_decode,
         })
     }
@@ -106,19 +109,4 @@ impl Usable {
     pub(super) fn responding(&self) -> EngineSet {
         self.whole.union(&self.decode)
     }
-}
-
-/// Returns the `engines` whose group contains one of `partners`.
-fn with_partner(candidates: &Candidates, engines: &EngineSet, partners: &EngineSet) -> EngineSet {
-    if engines.is_empty() || partners.is_empty() {
-        return EngineSet::default();
-    }
-    let mut has_partner = vec![false; candidates.groups.len()];
-    for partner in partners.iter() {
-        has_partner[candidates.group_number(partner)] = true;
-    }
-    engines
-        .iter()
-        .filter(|engine| has_partner[candidates.group_number(*engine)])
-        .collect()
 }

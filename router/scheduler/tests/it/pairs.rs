@@ -1,7 +1,11 @@
 //! Prefill and decode engines.
 
 use kvindex_scheduler::EngineRole::{Aggregate, Decode, Encode, Prefill};
-use kvindex_scheduler::{EngineId, NoEngine, Offer, Policy, Request, RequestId};
+use kvindex_scheduler::{
+    Candidate, Candidates, Ending, EngineId, NoEngine, Offer, Policy, Request, RequestId,
+};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crate::rig::{Rig, SECOND, empty, excluding, in_groups, request};
 
@@ -34,6 +38,55 @@ fn request_is_split_within_a_group_when_that_pays() {
     assert_eq!(route(long(), &b_cannot_decode), (0, Some(1)));
     let without_prefill = excluding(&all, &[0, 1, 2]);
     assert_eq!(route(long(), &without_prefill), (4, None));
+}
+
+/// Offers prefill engines with even ids, and decode engines with odd ids. An engine's class is its
+/// id modulo 6, and only the `allowed` classes may pair.
+fn in_classes(size: usize, allowed: &[(usize, usize)]) -> Offer {
+    let listed = (0..size).map(|number| {
+        Candidate::new(EngineId(number as u32))
+            .with_role([Prefill, Decode][number % 2])
+            .with_class(number % 6)
+    });
+    let may_pair = |prefill, decode| allowed.contains(&(prefill, decode));
+    Offer::new(Arc::new(Candidates::new(listed, may_pair)))
+}
+
+#[test]
+fn every_policy_forms_only_allowed_pairs_also_if_that_is_not_transitive() {
+    let allowed = [(0, 1), (2, 1), (2, 3)];
+    // The larger fleet needs a shortlist.
+    for size in [6, 120] {
+        let offer = in_classes(size, &allowed);
+        let mut formed = BTreeSet::new();
+        let mut rig = Rig::new(size);
+        for (text, policy) in (0..200).zip(Policy::ALL.iter().copied().cycle()) {
+            let request = always_split(request(text, 9000)).with_policy(policy);
+            let plan = rig.assign(request, &offer).placement().plan;
+            rig.finish(rig.last(), Ending::Served);
+            formed.insert((
+                plan.first().index() % 6,
+                plan.decoder().unwrap().index() % 6,
+            ));
+        }
+        assert_eq!(formed, BTreeSet::from(allowed), "{size} engines");
+    }
+}
+
+#[test]
+fn decode_engine_that_may_pair_with_no_engine_serves_alone() {
+    let offer = in_classes(4, &[(0, 1)]);
+    let plan = |excluded: &[u32]| {
+        let offer = excluding(&offer, excluded);
+        let plan = Rig::new(4)
+            .assign(request(1, 9000), &offer)
+            .placement()
+            .plan;
+        (plan.first().0, plan.decoder().map(|engine| engine.0))
+    };
+    assert_eq!(plan(&[3]), (0, Some(1)));
+    assert_eq!(plan(&[1]), (3, None));
+    assert_eq!(plan(&[0, 3]), (1, None));
 }
 
 #[test]
