@@ -67,6 +67,9 @@ pub(crate) struct EngineFlags {
     pub(crate) transfer: Option<Box<TransferSettings>>,
     /// The algorithm and the seed of vLLM's block hashes, as far as the pod sets them.
     pub(crate) hash_settings: KvIdentity,
+    /// The container's image, and the volume that has the model's files. They come from the pod's
+    /// spec, so they are known for any command line.
+    pub(crate) origin: KvIdentity,
     /// Settings that could not be read, one sentence each.
     pub(crate) notes: Vec<String>,
 }
@@ -183,6 +186,7 @@ impl EngineFlags {
             stage: line.stage(),
             transfer,
             hash_settings,
+            origin: KvIdentity::default(),
             notes,
         })
     }

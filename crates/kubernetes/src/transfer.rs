@@ -70,7 +70,8 @@ pub(super) fn state_labels(
 }
 
 /// Returns the transfer settings from the command line of `server`. If its engine takes no part in
-/// transfers, or the command line may hide flags, returns only the hash settings.
+/// transfers, or the command line does not show them, returns only the hash settings. A prefill or
+/// decode engine also has the origin of its files, which decides its pairs.
 pub(super) fn from_command_line(
     server: &EnginePod<'_>,
     worker: &WorkerDefinition,
@@ -83,10 +84,15 @@ pub(super) fn from_command_line(
             || worker.is_part_of_pair()
             || worker.transfer.stated.is_some()
     };
-    let Some(mut settings) = flag_settings(server).filter(has_part).cloned() else {
-        return TransferSettings::for_hashing(&hash_settings);
+    let mut settings = match flag_settings(server).filter(has_part) {
+        Some(settings) => settings.clone(),
+        None if worker.is_part_of_pair() && server.flags().is_some() => TransferSettings::default(),
+        None => return TransferSettings::for_hashing(&hash_settings),
     };
     settings.identity.merge(hash_settings);
+    if let Some(flags) = server.flags() {
+        settings.identity.merge(flags.origin.clone());
+    }
     Some(Box::new(settings))
 }
 

@@ -187,18 +187,16 @@ fn with_origin_of_weights(
     spec: &core::PodSpec,
     pod: &Pod,
 ) -> EngineFlags {
-    if let Some(settings) = &mut flags.transfer {
-        if let Some(image) = &container.image {
-            settings.identity.set(KvProperty::Image, image);
-        }
-        // Record where the model's files come from, unless the operator has labelled the weights.
-        // Different volumes may hold equal files, which only the operator can know.
-        if !transfer::has_weights_label(pod)
-            && let Some(path) = &flags.model_path
-            && let Some(origin) = model_files::origin(spec, container, path)
-        {
-            settings.identity.set(KvProperty::ModelFiles, &origin);
-        }
+    if let Some(image) = &container.image {
+        flags.origin.set(KvProperty::Image, image);
+    }
+    // Record where the model's files come from, unless the operator has labelled the weights.
+    // Different volumes may hold equal files, which only the operator can know.
+    if !transfer::has_weights_label(pod)
+        && let Some(path) = &flags.model_path
+        && let Some(origin) = model_files::origin(spec, container, path)
+    {
+        flags.origin.set(KvProperty::ModelFiles, &origin);
     }
     flags
 }

@@ -145,8 +145,16 @@ fn pods_with_one_path_differ_if_its_files_come_from_elsewhere() {
     });
     let settings_of = |pod: &serde_json::Value| {
         let engine = read(pod.clone()).containers.remove(0);
-        engine.flags.unwrap().transfer.unwrap()
+        engine.flags.unwrap().origin
     };
+    let mut sglang = original.clone();
+    sglang["spec"]["containers"][0]["command"] = json!([
+        "python3",
+        "-m",
+        "sglang.launch_server",
+        "--model-path",
+        "/mnt/models"
+    ]);
     let mut labelled = original.clone();
     labelled["metadata"]["labels"]["kvindex.io/weights"] = json!("v1");
     for (field, differs) in [
@@ -164,6 +172,7 @@ fn pods_with_one_path_differ_if_its_files_come_from_elsewhere() {
             settings_of(&other) != settings_of(pod)
         };
         assert_eq!(is_changed(&original), differs, "{field}");
+        assert_eq!(is_changed(&sglang), differs, "{field}");
         assert!(!is_changed(&labelled), "{field}");
     }
 }
