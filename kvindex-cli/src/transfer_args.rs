@@ -7,8 +7,8 @@ use std::num::NonZeroU16;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct KvTransferArgs {
-    /// Label for the engines' weights, such as v1; engines pull KV only from engines with the same
-    /// label [default: none; engines then pull only if they report their weights]
+    /// Label for the engines' weights, such as v1; KV never passes between engines with different
+    /// labels [default: none; engines then pull only if their revision is a commit]
     #[arg(long, value_name = "LABEL")]
     weights: Option<String>,
     /// Name of the store that the engines share, such as their file tier's directory; each engine's

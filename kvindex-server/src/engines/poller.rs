@@ -145,7 +145,7 @@ impl Poller {
             let EngineProblem {
                 message, remedy, ..
             } = problem;
-            tracing::warn!(worker = %worker.spec.id, cause = message, advice = remedy, "a P/D pair cannot work");
+            tracing::warn!(worker = %worker.spec.id, cause = message, advice = remedy, "found a problem with a worker's P/D pairs");
         }
         let mut poll = WorkerPoll {
             poller: self,

@@ -2,46 +2,86 @@
 //! decode worker with one call.
 
 use kvindex_core::internal::EngineRole;
+use kvindex_engines::workers::PairCheck;
 use std::collections::BTreeMap;
 
-use super::TrustedMatch;
+use super::{Node, RegisteredWorker, TrustedMatch};
 
 /// The best workers of one group.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GroupBest {
     /// Name of the group.
     pub pd_group: String,
-    /// Best worker for prefill.
+    /// Best worker for prefill that may pair with `decode`.
     pub prefill: Option<TrustedMatch>,
     /// Best worker for decode.
     pub decode: Option<TrustedMatch>,
 }
 
-/// Returns the first worker of each role in each group; `workers` is sorted best first. A worker
-/// without a role, or with the role `aggregate`, serves both. Drained workers and workers without a
-/// group are ignored.
-pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
-    let mut groups: BTreeMap<&str, GroupBest> = BTreeMap::new();
-    for worker in workers.iter().filter(|worker| !worker.drained) {
-        let spec = &worker.matched.worker;
-        let Some(name) = spec.pd_group.as_deref() else {
-            continue;
+/// The workers of one group, best first.
+#[derive(Default)]
+struct GroupWorkers<'a> {
+    prefills: Vec<&'a TrustedMatch>,
+    decodes: Vec<&'a TrustedMatch>,
+}
+
+impl GroupWorkers<'_> {
+    /// Returns the best prefill worker that has a partner, and its best partner. If no two workers
+    /// may pair, returns only a decode worker, which then serves alone.
+    fn best(&self, name: &str, pairs: &PairCheck<'_>) -> GroupBest {
+        let pair = self.prefills.iter().find_map(|prefill| {
+            let id = &prefill.matched.worker.id;
+            let mut decodes = self.decodes.iter();
+            let decode = decodes.find(|decode| pairs.allows(id, &decode.matched.worker.id))?;
+            Some((prefill, decode))
+        });
+        let (prefill, decode) = match pair {
+            Some((prefill, decode)) => (Some(prefill), Some(decode)),
+            None if self.decodes.is_empty() => (self.prefills.first(), None),
+            None => (None, self.decodes.first()),
         };
-        let empty = || GroupBest {
+        GroupBest {
             pd_group: name.into(),
-            prefill: None,
-            decode: None,
-        };
-        let group = groups.entry(name).or_insert_with(empty);
-        let Some(role) = EngineRole::parse(spec.role.as_deref()) else {
-            continue;
-        };
-        if group.prefill.is_none() && role.computes_prompts() {
-            group.prefill = Some(worker.clone());
-        }
-        if group.decode.is_none() && role.responds() {
-            group.decode = Some(worker.clone());
+            prefill: prefill.copied().cloned(),
+            decode: decode.copied().cloned(),
         }
     }
-    groups.into_values().collect()
+}
+
+impl Node {
+    /// Returns the best pair of each group; `workers` are of one model, and sorted best first. A
+    /// worker without a role, or with the role `aggregate`, serves both. Drained workers and workers
+    /// without a group are ignored. O(workers of the node).
+    pub(super) fn best_of_groups(&self, workers: &[TrustedMatch]) -> Vec<GroupBest> {
+        let mut groups: BTreeMap<&str, GroupWorkers<'_>> = BTreeMap::new();
+        for worker in workers.iter().filter(|worker| !worker.drained) {
+            let spec = &worker.matched.worker;
+            let Some(name) = spec.pd_group.as_deref() else {
+                continue;
+            };
+            let group = groups.entry(name).or_default();
+            let Some(role) = EngineRole::parse(spec.role.as_deref()) else {
+                continue;
+            };
+            if role.computes_prompts() {
+                group.prefills.push(worker);
+            }
+            if role.responds() {
+                group.decodes.push(worker);
+            }
+        }
+        let Some(first) = workers.first() else {
+            return Vec::new();
+        };
+        let model = &first.matched.worker.model;
+        let registry = self.registry.read();
+        let of_model = registry
+            .all()
+            .filter(|known| known.definition.spec.model == *model);
+        let pairs = PairCheck::new(of_model.map(RegisteredWorker::for_pair_check));
+        let named = groups.into_iter();
+        named
+            .map(|(name, group)| group.best(name, &pairs))
+            .collect()
+    }
 }

@@ -18,7 +18,7 @@ use kvindex_core::{
 use kvindex_proto::v1;
 
 use super::engines::is_cut_off;
-use super::groups::{GroupBest, best_of_groups};
+use super::groups::GroupBest;
 use super::lengths::group_lengths;
 use super::metrics::StreamGauges;
 use super::observer::QueryObserver;
@@ -125,8 +125,8 @@ pub(super) struct TrustedMatches {
 impl TrustedMatches {
     /// Returns the best workers of each P/D group. Then applies the query's `min_blocks` and
     /// `top_k`, which the index did not get for a rollup.
-    fn roll_up(&mut self, query: &Query<'_>) -> Vec<GroupBest> {
-        let groups = best_of_groups(&self.workers);
+    fn roll_up(&mut self, node: &Node, query: &Query<'_>) -> Vec<GroupBest> {
+        let groups = node.best_of_groups(&self.workers);
         self.workers
             .retain(|worker| worker.matched.matched_blocks >= query.min_blocks);
         self.workers.truncate(query.top_k.unwrap_or(usize::MAX));
@@ -230,7 +230,7 @@ impl Node {
         // Add trust.
         let mut answer = self.add_trust(matches, no_match, index_query.min_blocks);
         let groups = if options.group_rollup {
-            answer.roll_up(query)
+            answer.roll_up(self, query)
         } else {
             Vec::new()
         };
@@ -492,7 +492,7 @@ impl Node {
         let shared_peers = self.workers_with_shared_peer_address();
         let pair_faults: Vec<Option<PairFault>> = {
             let definitions = known.iter().map(|known| &known.definition);
-            let pairs = PairCheck::new(definitions.clone());
+            let pairs = PairCheck::new(known.iter().map(RegisteredWorker::for_pair_check));
             definitions.map(|worker| pairs.find_fault(worker)).collect()
         };
         known

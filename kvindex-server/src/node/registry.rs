@@ -11,7 +11,7 @@ use kvindex_core::{DpRank, StreamId, WorkerId};
 use super::block_sizes::BlockSizes;
 use super::stream_budget::StreamLimitError;
 use super::stream_costs::StreamTotals;
-use kvindex_engines::workers::WorkerDefinition;
+use kvindex_engines::workers::{CheckedWorker, WorkerDefinition};
 
 /// Source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +48,19 @@ pub struct RegisteredWorker {
 }
 
 impl RegisteredWorker {
+    /// Returns true if the worker must get no new requests, because it is drained or its pod is not
+    /// ready.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.drained || self.definition.pod_unready
+    }
+
+    pub(super) fn for_pair_check(&self) -> CheckedWorker<'_> {
+        CheckedWorker {
+            definition: &self.definition,
+            is_withdrawn: self.is_withdrawn(),
+        }
+    }
+
     /// Hashes this worker's snapshot encoding into the digest `before`, and returns the new digest.
     pub(super) fn add_to_digest(&self, before: u64) -> u64 {
         // Writing into memory does not fail.

@@ -9,13 +9,14 @@
 
 use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::{
-    KvProperty, NoPulls, PairCheck, PairFault, PullKey, TransferSettings, WorkerDefinition,
+    CheckedWorker, KvProperty, NoPulls, PairCheck, PairFault, PullKey, TransferSettings,
+    WorkerDefinition,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-use super::{EngineProblem, Node, WorkerOrigin};
+use super::{EngineProblem, Node, RegisteredWorker, WorkerOrigin};
 
 /// The last complete KV transfer settings that an engine reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +28,10 @@ pub struct ConfirmedTransfer {
 
 impl From<&PairFault> for EngineProblem {
     fn from(fault: &PairFault) -> Self {
-        Self::error(fault.to_string(), fault.remedy())
+        Self {
+            alarm: fault.is_certain(),
+            ..Self::warning(fault.to_string(), fault.remedy())
+        }
     }
 }
 
@@ -128,19 +132,27 @@ impl Node {
         }
     }
 
-    /// Returns why a worker cannot work in a pair with the other registered workers. O(workers).
+    /// Returns what is wrong with the pairs of a worker and the other registered workers.
+    /// O(workers).
     pub(crate) fn pair_problem(&self, worker: &WorkerDefinition) -> Option<EngineProblem> {
         if !worker.is_part_of_pair() {
             return None;
         }
         let registry = self.registry.read();
+        let spec = &worker.spec;
+        let is_drained = registry.get(&spec.id).is_some_and(|known| known.drained);
+        let checked = CheckedWorker {
+            definition: worker,
+            is_withdrawn: is_drained || worker.pod_unready,
+        };
         let others = registry
             .all()
-            .map(|known| &known.definition)
+            .map(RegisteredWorker::for_pair_check)
             .filter(|other| {
-                other.spec.id != worker.spec.id && other.spec.model == worker.spec.model
+                let other = &other.definition.spec;
+                other.id != spec.id && other.model == spec.model
             });
-        let fault = PairCheck::new(others).find_fault(worker)?;
+        let fault = PairCheck::new(others.chain([checked])).find_fault(worker)?;
         Some(EngineProblem::from(&fault))
     }
 }

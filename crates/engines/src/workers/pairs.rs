@@ -1,38 +1,21 @@
-//! Finds prefill and decode workers that cannot work together, from their definitions alone.
-//!
-//! Only known faults are reported. Engines whose connectors or weights are unknown are assumed to
-//! be compatible.
+//! Finds the faults of prefill and decode workers, from their definitions alone. [`Pairing`] decides
+//! which engines form pairs; this module tells the operator what follows from that.
 
 use kvindex_core::internal::EngineRole;
-use kvindex_core::{DpRank, EngineKind};
-use std::collections::{BTreeMap, BTreeSet};
+use kvindex_core::{DpRank, EngineKind, WorkerId};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
-use super::{Connector, KvIdentity, KvProperty, WorkerDefinition, pull_key};
+use super::{
+    Connector, KvProperty, PairConflict, PairMember, PairProfile, Pairing, WorkerDefinition,
+    pull_key,
+};
 
-/// The properties in which the two engines of a pair must not differ. They may differ in their
-/// parallelism.
-const COMPARED: [KvProperty; 9] = [
-    KvProperty::Weights,
-    KvProperty::ModelPath,
-    KvProperty::Revision,
-    KvProperty::DataType,
-    KvProperty::Quantization,
-    KvProperty::KvCacheType,
-    KvProperty::BlockSize,
-    KvProperty::HashAlgorithm,
-    KvProperty::TransferBackend,
-];
-
-/// Maximum number of distinct `PairProfile`s that are compared for each role of a P/D group. There
-/// is normally one, and two during a rollout. The limit keeps the check linear in the number of
-/// workers.
-const MAX_PROFILES: usize = 8;
-
-/// Why a prefill or decode worker cannot work in a pair.
+/// What is wrong with the pairs of a prefill or decode worker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PairFault {
     /// The engine is known to have no connector.
-    #[error("the engine has no KV connector, so it cannot be part of a P/D pair")]
+    #[error("the engine has no KV connector, so its P/D pairs move no KV")]
     NoConnector,
     /// Mooncake's bootstrap server has not listed the engine.
     #[error("the prefill engine's bootstrap server for Mooncake does not list it on port {0}")]
@@ -41,36 +24,35 @@ pub enum PairFault {
     /// tier, but no reachable address is known.
     #[error("the prefill engine's peer tier has no known address at which decode engines reach it")]
     NoPeerAddress,
-    /// One engine is vLLM, the other SGLang.
-    #[error("the engine cannot form a pair with {0}: one is vLLM, and the other SGLang")]
-    OtherSoftware(String),
-    /// The engines have no connector in common.
+    /// The engine conflicts with every engine of the other role, so it is in no pair.
     #[error(
-        "the engine cannot form a pair with {partner}: its connector is {own}, and the other's {other}"
+        "the engine cannot form a pair with {partner}: {cause}; it has no other partner, so it {outcome}"
     )]
-    OtherConnector {
-        /// The id of the other worker.
+    NoPartner {
+        /// The id of the first of those workers.
         partner: String,
-        /// The name of this engine's first connector.
-        own: &'static str,
-        /// The name of the other engine's first connector.
-        other: &'static str,
+        /// How the two engines differ.
+        cause: String,
+        /// What the engine does without a partner.
+        outcome: &'static str,
     },
-    /// The engines differ in their weights or in the format of their KV.
-    #[error("the engine cannot form a pair with {partner}: its {} is {own:?}, and the other's {other:?}", .property.name())]
-    OtherProperty {
+    /// The engine is paired with one that may have other weights.
+    #[error("the engine is paired with {partner}, although their weights may differ: {cause}")]
+    Doubtful {
         /// The id of the other worker.
         partner: String,
-        /// The first property that differs.
-        property: KvProperty,
-        /// This engine's value.
-        own: String,
-        /// The other engine's value.
-        other: String,
+        /// Why the weights may differ.
+        cause: &'static str,
     },
 }
 
 impl PairFault {
+    /// Returns false if the worker's pairs may be sound.
+    #[must_use]
+    pub fn is_certain(&self) -> bool {
+        !matches!(self, Self::Doubtful { .. })
+    }
+
     /// Returns how the operator can fix the fault.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
@@ -87,8 +69,13 @@ impl PairFault {
                 "set \"host\" of the engine's p2p tier to its IP address, and give the tier's port with `kvindex \
                  register --replace --peer-port`, or with the pod label kvindex.io/peer-port"
             }
-            Self::OtherSoftware(_) | Self::OtherConnector { .. } | Self::OtherProperty { .. } => {
-                "start both engines with the same settings, or put them into different P/D groups"
+            Self::NoPartner { .. } => {
+                "during a rollout, wait for an equal engine of the other role; otherwise start both engines with the \
+                 same settings"
+            }
+            Self::Doubtful { .. } => {
+                "label the weights, with the pod label kvindex.io/weights or with `kvindex register --replace \
+                 --weights`; engines with different labels are never paired"
             }
         }
     }
@@ -112,157 +99,226 @@ impl<'a> PairGroup<'a> {
     }
 }
 
-/// The settings of an engine that decide which engines it can pair with.
-#[derive(Debug, PartialEq, Eq)]
-struct PairProfile<'a> {
-    software: EngineKind,
-    connectors: Vec<Connector>,
-    /// The values of [`COMPARED`]. A property left at the engine's default is `None`, because its
-    /// actual value is unknown.
-    values: [Option<&'a str>; COMPARED.len()],
+/// A worker for a [`PairCheck`].
+#[derive(Debug, Clone, Copy)]
+pub struct CheckedWorker<'a> {
+    /// The worker's definition.
+    pub definition: &'a WorkerDefinition,
+    /// Whether the worker is drained, or its pod is not ready.
+    pub is_withdrawn: bool,
 }
 
-impl<'a> PairProfile<'a> {
-    fn from_worker(worker: &'a WorkerDefinition) -> Self {
-        let value = |property: KvProperty| {
-            let known = worker.transfer.property(property);
-            known.filter(|value| *value != KvIdentity::DEFAULT)
-        };
+/// The workers of one [`PairGroup`].
+#[derive(Debug)]
+struct GroupCheck<'a> {
+    workers: Vec<CheckedWorker<'a>>,
+    /// The profiles, in the order of `workers`.
+    profiles: Vec<Arc<PairProfile>>,
+    pairing: Pairing,
+    /// The position of the first worker in service with each role and profile. Checking only these
+    /// keeps the check of a uniform fleet linear.
+    distinct: Vec<usize>,
+}
+
+impl<'a> GroupCheck<'a> {
+    fn new(workers: Vec<CheckedWorker<'a>>) -> Self {
+        let profiles: Vec<_> = workers
+            .iter()
+            .map(|worker| Arc::new(PairProfile::from_worker(worker.definition)))
+            .collect();
+        let members: Vec<_> = workers
+            .iter()
+            .zip(&profiles)
+            .map(|(worker, profile)| PairMember {
+                role: worker.definition.role(),
+                group: None,
+                profile,
+                is_withdrawn: worker.is_withdrawn,
+            })
+            .collect();
+        let pairing = Pairing::new(&members);
+        let mut seen = HashSet::new();
+        let mut distinct = Vec::new();
+        for (position, member) in members.iter().enumerate() {
+            if !member.is_withdrawn && seen.insert((member.role.name(), member.profile)) {
+                distinct.push(position);
+            }
+        }
         Self {
-            software: worker.spec.engine,
-            connectors: worker.connectors(),
-            values: COMPARED.map(value),
+            workers,
+            profiles,
+            pairing,
+            distinct,
         }
     }
 
-    fn difference(&self, partner: &Partner<'_>) -> Option<PairFault> {
-        let other = &partner.profile;
-        let partner = partner.id.to_owned();
-        if self.software != other.software {
-            return Some(PairFault::OtherSoftware(partner));
+    fn allows(&self, one: usize, other: usize) -> bool {
+        let pairing = &self.pairing;
+        pairing.allows(pairing.class(one), pairing.class(other))
+    }
+
+    fn id(&self, position: usize) -> String {
+        let worker = self.workers[position].definition;
+        worker.spec.id.as_str().to_owned()
+    }
+
+    /// Compares the prefill or decode worker at `position` with the workers of the other role.
+    fn partner_fault(&self, position: usize) -> Option<PairFault> {
+        let worker = self.workers[position];
+        if worker.is_withdrawn {
+            return None;
         }
-        let connector = Connector::for_pair(&self.connectors, &other.connectors);
-        if connector.is_none()
-            && let Some(own) = self.connectors.first()
-            && let Some(others) = other.connectors.first()
-        {
-            return Some(PairFault::OtherConnector {
-                partner,
-                own: own.name(),
-                other: others.name(),
+        let role = worker.definition.role();
+        let mut others = self.distinct.clone();
+        others.retain(|other| {
+            let definition = self.workers[*other].definition;
+            definition.is_part_of_pair() && definition.role() != role
+        });
+        let first = *others.first()?;
+        others.retain(|other| self.allows(position, *other));
+        if others.is_empty() {
+            let conflict = self.profiles[position].conflict(&self.profiles[first])?;
+            return Some(PairFault::NoPartner {
+                partner: self.id(first),
+                cause: describe(conflict),
+                outcome: outcome_without_partner(worker.definition),
             });
         }
-        for (position, property) in COMPARED.into_iter().enumerate() {
-            if let Some(own) = self.values[position]
-                && let Some(others) = other.values[position]
-                && own != others
-                && matters(property, connector)
-            {
-                return Some(PairFault::OtherProperty {
-                    partner,
-                    property,
-                    own: own.to_owned(),
-                    other: others.to_owned(),
-                });
-            }
+        others.into_iter().find_map(|other| {
+            let cause = self.doubt(position, other)?;
+            let partner = self.id(other);
+            Some(PairFault::Doubtful { partner, cause })
+        })
+    }
+
+    /// Returns why two engines without a conflict may have different weights. A fact that is known
+    /// for only one of them is no reason.
+    fn doubt(&self, one: usize, other: usize) -> Option<&'static str> {
+        if self.profiles[one].has_same_kind(&self.profiles[other]) {
+            return None;
         }
-        None
+        if self.profiles[one].has_other_origin(&self.profiles[other]) {
+            return Some("their files come from different volumes, downloads or images");
+        }
+        let revision = |position: usize| {
+            let worker = self.workers[position].definition;
+            worker.transfer.property(KvProperty::Revision)
+        };
+        (revision(one)? != revision(other)?).then_some("only one of them has a --revision")
     }
 }
 
-/// Returns false if the connector can bridge a difference in this property.
-fn matters(property: KvProperty, connector: Option<Connector>) -> bool {
-    match property {
-        // NIXL converts between block sizes.
-        KvProperty::BlockSize => {
-            matches!(connector, Some(Connector::Offloading | Connector::Sglang))
-        }
-        // Only the `OffloadingConnector` identifies blocks by hash; the others identify them by
-        // request.
-        KvProperty::HashAlgorithm => connector == Some(Connector::Offloading),
-        _ => true,
+fn describe(conflict: PairConflict<'_>) -> String {
+    match conflict {
+        PairConflict::Software => "one is vLLM, and the other SGLang".to_owned(),
+        PairConflict::Connector { own, other } => format!(
+            "its connector is {}, and the other's {}",
+            own.name(),
+            other.name()
+        ),
+        PairConflict::Property {
+            property,
+            own,
+            other,
+        } => format!(
+            "its {} is {own:?}, and the other's {other:?}",
+            property.name()
+        ),
     }
 }
 
-/// A distinct profile, with the id of the first worker that has it.
-#[derive(Debug)]
-struct Partner<'a> {
-    id: &'a str,
-    profile: PairProfile<'a>,
+fn outcome_without_partner(worker: &WorkerDefinition) -> &'static str {
+    if worker.role() == EngineRole::Prefill || worker.spec.engine == EngineKind::Sglang {
+        "serves no prompts"
+    } else {
+        "must compute prompts itself"
+    }
 }
 
-#[derive(Debug, Default)]
-struct GroupPartners<'a> {
-    prefills: Vec<Partner<'a>>,
-    decodes: Vec<Partner<'a>>,
+/// Where a [`PairCheck`] keeps a worker.
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    group: usize,
+    position: usize,
 }
 
-/// Checks a worker's compatibility with the prefill and decode workers that may receive new
-/// requests.
+/// The pairs that the workers of any tenants and models may form.
 #[derive(Debug, Default)]
-pub struct PairCheck<'a>(BTreeMap<PairGroup<'a>, GroupPartners<'a>>);
+pub struct PairCheck<'a> {
+    groups: Vec<GroupCheck<'a>>,
+    places: HashMap<&'a str, Place>,
+}
 
 impl<'a> PairCheck<'a> {
-    /// Collects the prefill and decode workers among `workers`. O(workers).
+    /// Collects the workers that have a P/D role or a P/D group. O(workers).
     #[must_use]
-    pub fn new(workers: impl Iterator<Item = &'a WorkerDefinition>) -> Self {
-        let mut check = Self::default();
+    pub fn new(workers: impl Iterator<Item = CheckedWorker<'a>>) -> Self {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
         for worker in workers {
-            if !worker.is_part_of_pair() || worker.pod_terminating {
-                continue;
+            let definition = worker.definition;
+            if definition.is_part_of_pair() || definition.spec.pd_group.is_some() {
+                let group = PairGroup::for_worker(definition);
+                groups.entry(group).or_default().push(worker);
             }
-            let group = check.0.entry(PairGroup::for_worker(worker)).or_default();
-            let partners = if worker.role() == EngineRole::Prefill {
-                &mut group.prefills
-            } else {
-                &mut group.decodes
-            };
-            let profile = PairProfile::from_worker(worker);
-            let is_new = partners.iter().all(|known| known.profile != profile);
-            if is_new && partners.len() < MAX_PROFILES {
-                let id = worker.spec.id.as_str();
-                partners.push(Partner { id, profile });
+        }
+        let mut check = Self::default();
+        for (group, members) in groups.into_values().enumerate() {
+            for (position, worker) in members.iter().enumerate() {
+                let definition: &'a WorkerDefinition = worker.definition;
+                let id = definition.spec.id.as_str();
+                check.places.insert(id, Place { group, position });
             }
+            check.groups.push(GroupCheck::new(members));
         }
         check
     }
 
-    /// Returns the first reason why a worker cannot work in a pair; `None` also for a worker
-    /// without such a role.
+    /// Returns true if both workers were collected, and KV may pass from one to the other.
     #[must_use]
-    pub fn find_fault(&self, worker: &'a WorkerDefinition) -> Option<PairFault> {
+    pub fn allows(&self, prefill: &WorkerId, decode: &WorkerId) -> bool {
+        let place = |worker: &WorkerId| self.places.get(worker.as_str()).copied();
+        let (Some(one), Some(other)) = (place(prefill), place(decode)) else {
+            return false;
+        };
+        one.group == other.group && self.groups[one.group].allows(one.position, other.position)
+    }
+
+    /// Returns the first fault of one of the collected workers; `None` also if it is neither a
+    /// prefill nor a decode worker.
+    #[must_use]
+    pub fn find_fault(&self, worker: &WorkerDefinition) -> Option<PairFault> {
         if !worker.is_part_of_pair() || worker.pod_terminating {
             return None;
         }
-        let facts = &worker.transfer;
-        let has_stated_connector = facts
-            .stated
-            .as_ref()
-            .is_some_and(|stated| !stated.connectors.is_empty());
-        if !has_stated_connector && facts.all_connectors().is_some_and(BTreeSet::is_empty) {
-            return Some(PairFault::NoConnector);
+        let place = self.places.get(worker.spec.id.as_str())?;
+        match self.groups[place.group].partner_fault(place.position) {
+            // The other faults describe pairs, and this worker is in none.
+            Some(fault) if fault.is_certain() => Some(fault),
+            doubt => own_fault(worker).or(doubt),
         }
-        let profile = PairProfile::from_worker(worker);
-        let is_prefill = worker.role() == EngineRole::Prefill;
-        if is_prefill && let Some(fault) = missing_address(worker, &profile) {
-            return Some(fault);
-        }
-        let group = self.0.get(&PairGroup::for_worker(worker))?;
-        let partners = if is_prefill {
-            &group.decodes
-        } else {
-            &group.prefills
-        };
-        partners
-            .iter()
-            .find_map(|partner| profile.difference(partner))
     }
 }
 
-/// Returns the fault of a prefill worker whose first connector needs an address that is not known.
-fn missing_address(worker: &WorkerDefinition, profile: &PairProfile<'_>) -> Option<PairFault> {
+/// Returns the fault that a prefill or decode worker has with any partner.
+fn own_fault(worker: &WorkerDefinition) -> Option<PairFault> {
     let facts = &worker.transfer;
-    match profile.connectors.first()? {
+    let has_stated_connector = facts
+        .stated
+        .as_ref()
+        .is_some_and(|stated| !stated.connectors.is_empty());
+    if !has_stated_connector && facts.all_connectors().is_some_and(BTreeSet::is_empty) {
+        return Some(PairFault::NoConnector);
+    }
+    if worker.role() != EngineRole::Prefill {
+        return None;
+    }
+    missing_address(worker)
+}
+
+/// Returns the fault of a prefill worker whose first connector needs an address that is not known.
+fn missing_address(worker: &WorkerDefinition) -> Option<PairFault> {
+    let facts = &worker.transfer;
+    match worker.connectors().first()? {
         Connector::Mooncake if facts.has_report() && facts.engine_ids().is_empty() => {
             Some(PairFault::NoBootstrap(facts.bootstrap_port()))
         }

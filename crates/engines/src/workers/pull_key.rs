@@ -4,15 +4,16 @@
 //! KV from different weights silently changes a completion. vLLM's own handshake between peers
 //! compares the model's path, the KV format, the parallelism and the hash seed, but not the
 //! revision, the quantization or the files. So two engines share a key only if all their known
-//! properties are equal, and enough properties are known.
+//! properties are equal, and a label or a commit identifies their weights.
 //!
-//! For example, three engines serve the name `m` from the path `/models/m`:
+//! For example, four engines serve the name `m` from the path `/models/m`:
 //!
 //! | engine | reports its revision | label | key |
 //! |---|---|---|---|
 //! | A | no | none | none: it may have any revision |
-//! | B | `r1` | `v1` | one key |
-//! | C | `r2` | `v1` | another key: the label does not hide the revision |
+//! | B | `main` | none | none: a branch can move |
+//! | C | `r1` | `v1` | one key |
+//! | D | `r2` | `v1` | another key: the label does not hide the revision |
 
 use kvindex_core::DpRank;
 use kvindex_net::Host;
@@ -31,6 +32,9 @@ const REQUIRED: [KvProperty; 6] = [
     KvProperty::KvCacheType,
     KvProperty::BlockSize,
 ];
+
+/// The number of hexadecimal digits of a Git commit. A shorter word could be a branch or a tag.
+const COMMIT_DIGITS: usize = 40;
 
 /// A digest of an engine's tenant, model, weights and KV format. Engines with the same key may pull
 /// from each other.
@@ -66,6 +70,12 @@ pub enum NoPulls {
     /// This property of the engine is unknown, and the operator has not labelled its weights.
     #[error("the engine does not report its {}, so its weights may differ from those of other engines", .0.name())]
     UnknownIdentity(KvProperty),
+    /// The engine's revision is unset, a branch or a tag, and the operator has not labelled its
+    /// weights. Other files may then lie behind the same path and revision.
+    #[error(
+        "the engine's weights have no label, and its revision is no commit, so they may differ from those of other engines"
+    )]
+    UnpinnedWeights,
     /// The engine's metrics show a peer tier, but not its port.
     #[error("the engine does not report the port of its peer tier")]
     UnknownPeerPort,
@@ -96,6 +106,11 @@ impl NoPulls {
                  the port of their p2p tier, to `kvindex register --replace` or `kvindex router`; give a pod the label \
                  kvindex.io/weights"
             }
+            Self::UnpinnedWeights => {
+                "give the pod the label kvindex.io/weights, or add `--weights v1` to `kvindex register --replace` or \
+                 `kvindex router`, and change the label with the weights; or start vLLM with a full commit hash as \
+                 its --revision"
+            }
             Self::UnknownPeerPort => {
                 "add `--peer-port 5710`, with the port of the p2p tier, to `kvindex register --replace` or `kvindex \
                  router`; give a pod the label kvindex.io/peer-port"
@@ -121,12 +136,14 @@ pub(super) fn for_worker(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> 
     }
     let last_rank = worker.streams.iter().map(|stream| stream.dp_rank).max();
     let last_rank: DpRank = last_rank.ok_or(NoPulls::NoEvents)?;
-    if facts.property(KvProperty::Weights).is_none()
-        && let Some(unknown) = REQUIRED
-            .into_iter()
-            .find(|property| facts.property(*property).is_none())
-    {
-        return Err(NoPulls::UnknownIdentity(unknown));
+    if facts.property(KvProperty::Weights).is_none() {
+        let is_unknown = |property: &KvProperty| facts.property(*property).is_none();
+        if let Some(unknown) = REQUIRED.into_iter().find(is_unknown) {
+            return Err(NoPulls::UnknownIdentity(unknown));
+        }
+        if !facts.property(KvProperty::Revision).is_some_and(is_commit) {
+            return Err(NoPulls::UnpinnedWeights);
+        }
     }
     let peer = worker
         .peer_address(last_rank)
@@ -135,6 +152,10 @@ pub(super) fn for_worker(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> 
         return Err(NoPulls::LocalPeerHost);
     }
     Ok(PullKey(identity_digest(worker, [])))
+}
+
+fn is_commit(revision: &str) -> bool {
+    revision.len() == COMMIT_DIGITS && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns a digest of a worker's tenant, its model, the known properties of its weights and KV

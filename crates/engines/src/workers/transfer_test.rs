@@ -4,8 +4,11 @@ use kvindex_core::command::GapPolicy;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::workers::{PairCheck, PairFault};
+use crate::workers::{CheckedWorker, PairCheck, PairFault};
 use crate::{EngineDescription, ReportGap};
+
+const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+const OTHER_COMMIT: &str = "89abcdef0123456789abcdef0123456789abcdef";
 
 /// Returns the account of an engine with this connector that tells every property but the label.
 fn full_account(connector: Connector) -> TransferSettings {
@@ -20,6 +23,7 @@ fn full_account(connector: Connector) -> TransferSettings {
             reported.identity.set(*property, "same");
         }
     }
+    reported.identity.set(KvProperty::Revision, COMMIT);
     reported
 }
 
@@ -49,9 +53,42 @@ fn worker(written: &Value, reported: TransferSettings) -> WorkerDefinition {
     worker
 }
 
-fn changed(mut reported: TransferSettings, property: KvProperty) -> TransferSettings {
-    reported.identity.set(property, "other");
+fn changed(reported: TransferSettings, property: KvProperty) -> TransferSettings {
+    with_value(reported, property, OTHER_COMMIT)
+}
+
+fn with_value(
+    mut reported: TransferSettings,
+    property: KvProperty,
+    value: &str,
+) -> TransferSettings {
+    reported.identity.set(property, value);
     reported
+}
+
+#[test]
+fn pulls_need_a_label_or_a_commit() {
+    let key = |written: &Value, revision: &str| {
+        let reported = full_account(Connector::Offloading);
+        worker(
+            written,
+            with_value(reported, KvProperty::Revision, revision),
+        )
+        .pull_key()
+    };
+    let long_branch = "x".repeat(COMMIT.len());
+    for revision in [
+        KvIdentity::DEFAULT,
+        "main",
+        "v1.0",
+        &COMMIT[..7],
+        &long_branch,
+    ] {
+        let unlabelled = key(&json!({}), revision);
+        assert_eq!(unlabelled, Err(NoPulls::UnpinnedWeights), "{revision}");
+        assert!(key(&json!({"weights": "v1"}), revision).is_ok());
+    }
+    assert!(key(&json!({}), COMMIT).is_ok());
 }
 
 #[test]
@@ -174,7 +211,70 @@ fn fault(
         worker(&json!({"role": "prefill"}), prefill),
         worker(&written, decode),
     ];
-    PairCheck::new(workers.iter()).find_fault(&workers[0])
+    let checked = workers.iter().map(|definition| CheckedWorker {
+        definition,
+        is_withdrawn: false,
+    });
+    PairCheck::new(checked).find_fault(&workers[0])
+}
+
+/// Returns the message for each of these NIXL workers, which differ in one property. An id begins
+/// with the role, and may end with `drained`.
+fn messages(property: KvProperty, workers: &[(&str, &str)]) -> Vec<String> {
+    let define = |(id, value): &(&str, &str)| {
+        let role = id.split('-').next();
+        let reported = with_value(full_account(Connector::Nixl), property, value);
+        worker(&json!({"worker_id": id, "role": role}), reported)
+    };
+    let workers: Vec<_> = workers.iter().map(define).collect();
+    let check = PairCheck::new(workers.iter().map(|definition| CheckedWorker {
+        definition,
+        is_withdrawn: definition.spec.id.as_str().ends_with("drained"),
+    }));
+    let faults = workers.iter().map(|worker| check.find_fault(worker));
+    faults
+        .map(|fault| fault.as_ref().map(ToString::to_string).unwrap_or_default())
+        .collect()
+}
+
+#[test]
+fn only_an_engine_without_a_partner_is_reported_with_what_it_does() {
+    let mut workers = vec![
+        ("prefill-a", "a"),
+        ("decode-a", "a"),
+        ("decode-b", "b"),
+        ("prefill-b-drained", "b"),
+    ];
+    let alone = "the engine cannot form a pair with prefill-a: its revision is \"b\", and the other's \"a\"; it has \
+        no other partner, so it must compute prompts itself";
+    assert_eq!(
+        messages(KvProperty::Revision, &workers),
+        ["", "", alone, ""]
+    );
+    workers.push(("prefill-b", "b"));
+    assert_eq!(messages(KvProperty::Revision, &workers), [""; 5]);
+    workers.push(("prefill-c", "c"));
+    let idle = messages(KvProperty::Revision, &workers).remove(5);
+    assert!(idle.ends_with("so it serves no prompts"), "{idle}");
+}
+
+#[test]
+fn doubt_is_reported_only_while_the_engines_are_paired() {
+    for (property, cause) in [
+        (KvProperty::ModelFiles, "different volumes"),
+        (KvProperty::Revision, "only one of them has a --revision"),
+    ] {
+        let other = match property {
+            KvProperty::Revision => KvIdentity::DEFAULT,
+            _ => "b",
+        };
+        let mut workers = vec![("prefill-a", "a"), ("decode-a", "a"), ("decode-b", other)];
+        let found = messages(property, &workers);
+        assert!(found[0].contains("is paired with decode-b"), "{found:?}");
+        assert!(found[1].is_empty() && found[2].contains(cause), "{found:?}");
+        workers.push(("prefill-b", other));
+        assert_eq!(messages(property, &workers), [""; 4]);
+    }
 }
 
 #[test]

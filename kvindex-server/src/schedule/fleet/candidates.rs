@@ -144,7 +144,7 @@ impl CandidateList {
             version: roster.version,
             positions: positions.into_iter().flatten().collect(),
             others: others.into(),
-            ..ResolvedSet::from_candidates(candidates)
+            ..ResolvedSet::from_candidates(roster, candidates)
         })
     }
 }
@@ -199,13 +199,13 @@ pub(crate) struct ResolvedSet {
 impl ResolvedSet {
     /// Creates a set without a list of names, so a caller cannot exclude engines by their position
     /// in such a list. `candidates` must not contain duplicates.
-    pub(crate) fn from_candidates(candidates: Vec<Candidate>) -> Self {
+    pub(crate) fn from_candidates(roster: &Roster, candidates: Vec<Candidate>) -> Self {
         let decoding = candidates
             .iter()
             .filter(|candidate| candidate.role == EngineRole::Decode);
         Self {
             decode: decoding.map(|candidate| candidate.engine).collect(),
-            candidates: Arc::new(candidates.into_iter().collect()),
+            candidates: Arc::new(roster.with_pairs(candidates)),
             ..Self::default()
         }
     }

@@ -4,7 +4,8 @@ use hashbrown::HashMap;
 use kvindex_core::ids::Registration;
 use kvindex_core::internal::StreamNumbering;
 use kvindex_core::{DpRank, EngineKind, StreamId};
-use kvindex_scheduler::{Candidate, EngineId, EngineRole};
+use kvindex_engines::workers::{PairMember, PairProfile, Pairing};
+use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineRole};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ pub(crate) struct FleetEngine {
     /// The worker's role, if its definition sets one.
     pub(crate) role: Option<EngineRole>,
     pub(crate) group: Option<Arc<str>>,
+    pair_profile: Arc<PairProfile>,
     pub(crate) registration: Registration,
     /// Capacity of the host tier in tokens; `None` if the engine has no host tier, or has not
     /// reported its size.
@@ -67,6 +69,8 @@ pub(crate) struct Roster {
     /// Whether P/D disaggregation is mandatory. True for SGLang, whose decode engines cannot
     /// compute a prompt.
     pub(crate) always_splits: bool,
+    /// Which of `engines` may pair, by the roles and groups of their definitions.
+    pairing: Pairing,
     /// Each engine's position in `engines`, indexed by `EngineId`.
     positions: Vec<Option<usize>>,
     by_stream: HashMap<StreamId, EngineId>,
@@ -108,6 +112,7 @@ impl Roster {
         for worker in node.workers_of_model(&key.tenant, &key.model) {
             let spec = &worker.definition.spec;
             next.always_splits |= spec.engine == EngineKind::Sglang;
+            let pair_profile = Arc::new(PairProfile::from_worker(&worker.definition));
             for dp_rank in worker_ranks(node, &worker) {
                 let stream = StreamId {
                     worker: spec.id.clone(),
@@ -127,12 +132,13 @@ impl Roster {
                     stream,
                     address,
                     scrape_target,
-                    is_withdrawn: worker.drained || worker.definition.pod_unready,
+                    is_withdrawn: worker.is_withdrawn(),
                     role: spec
                         .role
                         .as_deref()
                         .map(|role| EngineRole::from_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
+                    pair_profile: Arc::clone(&pair_profile),
                     registration: worker.registration,
                     host_tokens: worker.definition.host_tier_tokens(),
                     peer: peer.map(Arc::new),
@@ -166,11 +172,59 @@ impl Roster {
             .into_iter()
             .map(|(name, ranks)| (name.to_owned(), ranks.into()));
         self.by_name = owned.collect();
-        let candidates = self
+        let candidates: Vec<_> = self
             .engines
             .iter()
-            .map(|engine| engine.candidate(None, None));
-        self.all = Arc::new(ResolvedSet::from_candidates(candidates.collect()));
+            .map(|engine| engine.candidate(None, None))
+            .collect();
+        self.pairing = self.pairing_among(&candidates);
+        self.all = Arc::new(ResolvedSet::from_candidates(self, candidates));
+    }
+
+    /// Decides which of `candidates` may pair. An engine that is no worker has no known facts.
+    fn pairing_among(&self, candidates: &[Candidate]) -> Pairing {
+        let unknown = Arc::new(PairProfile::default());
+        let members: Vec<_> = candidates
+            .iter()
+            .map(|candidate| {
+                let engine = self.get(candidate.engine);
+                PairMember {
+                    role: candidate.role,
+                    group: candidate.group.as_deref(),
+                    profile: engine.map_or(&unknown, |engine| &engine.pair_profile),
+                    is_withdrawn: engine.is_some_and(|engine| engine.is_withdrawn),
+                }
+            })
+            .collect();
+        Pairing::new(&members)
+    }
+
+    /// Returns the scheduler's set of these candidates, with the pairs that they may form.
+    ///
+    /// The decision for the whole model applies, so that a list of only some engines allows no
+    /// further pairs. Only a list that adds prefill or decode engines, or their groups, needs a
+    /// decision of its own.
+    pub(super) fn with_pairs(&self, mut candidates: Vec<Candidate>) -> Candidates {
+        let is_as_defined = |candidate: &Candidate| {
+            if !matches!(candidate.role, EngineRole::Prefill | EngineRole::Decode) {
+                return true;
+            }
+            let engine = self.get(candidate.engine);
+            engine.is_some_and(|engine| engine.role.is_some() && engine.group == candidate.group)
+        };
+        if candidates.iter().all(is_as_defined) {
+            for candidate in &mut candidates {
+                if let Some(position) = self.position(candidate.engine) {
+                    candidate.class = self.pairing.class(position);
+                }
+            }
+            return Candidates::new(candidates, |one, other| self.pairing.allows(one, other));
+        }
+        let pairing = self.pairing_among(&candidates);
+        for (position, candidate) in candidates.iter_mut().enumerate() {
+            candidate.class = pairing.class(position);
+        }
+        Candidates::new(candidates, |one, other| pairing.allows(one, other))
     }
 
     /// Returns true if the workers and the stream numbering are unchanged since they were read.

@@ -3,6 +3,7 @@
 mod budgets;
 mod describing;
 mod limits;
+mod pairs;
 mod pulls;
 mod states;
 mod static_workers;

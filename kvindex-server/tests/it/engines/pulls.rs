@@ -133,7 +133,7 @@ async fn try_request(node: &TestNode, request: &Value) -> Value {
     response
 }
 
-async fn wait_for_plan(node: &TestNode, request: &Value, plan: &str) -> Value {
+pub(super) async fn wait_for_plan(node: &TestNode, request: &Value, plan: &str) -> Value {
     wait::until(format!("the plan is: {plan}"), async || {
         let response = try_request(node, request).await;
         wait::satisfies(response, |response| in_words(response) == plan)

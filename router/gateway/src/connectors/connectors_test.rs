@@ -169,7 +169,6 @@ fn pair_that_cannot_be_linked_gets_no_field_that_makes_an_engine_wait() {
     for (connector, cause) in [
         (Connector::Offloading, MissingLink::UnknownPeerPort),
         (Connector::Mooncake, MissingLink::UnknownEngineId),
-        (Connector::Nixl, MissingLink::NoCommonConnector),
     ] {
         let plan = Plan::pair(target(unknown(connector)), target(engine("d", &others)));
         let requests = sent(&plan);

@@ -81,8 +81,6 @@ pub(crate) enum Handover {
 /// Why the location of the prompt's blocks cannot be passed to a decode engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 pub(crate) enum MissingLink {
-    #[strum(to_string = "the two engines have no KV connector in common; run `kvindex doctor`")]
-    NoCommonConnector,
     #[strum(
         to_string = "the port of the prefill engine's peer tier is unknown; register it with --peer-port"
     )]
@@ -169,14 +167,10 @@ fn for_pair(plan: &Plan<RouteTarget>, api: Api, body: RequestBody) -> Dispatch {
     }
     let mut bodies = vllm::pair(api, body);
     offloading::add_pull(plan, &mut bodies.prefill);
-    let is_known = !prefill_connectors.is_empty() && !decode_connectors.is_empty();
     let handover = match connector {
         Some(Connector::Offloading) => offloading::link(prefill, &mut bodies),
         Some(Connector::Mooncake) => mooncake::link(prefill, api, &mut bodies),
         Some(Connector::SharedStore) => Handover::Prepared,
-        // The engines have no connector in common, so set up no transfer. The decode engine would
-        // wait forever for blocks announced through a different connector.
-        None if is_known => Handover::Missing(MissingLink::NoCommonConnector),
         // Default to NIXL's fields, because the other connectors ignore them or use them in the
         // same way.
         _ => nixl::link(&mut bodies),

@@ -7,7 +7,7 @@
 use axum::http::HeaderMap;
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
-use kvindex_engines::workers::PeerAddress;
+use kvindex_engines::workers::{PairProfile, PeerAddress};
 use kvindex_engines::{AskedEngine, EngineAddress, EngineModel, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::NameOwner;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use super::address::AddressTable;
 use super::state::LiveState;
-use super::transfer::{EngineTransfer, rank_peer_address};
+use super::transfer::{EngineTransfer, pair_profile, rank_peer_address};
 
 /// An engine that can serve requests: one HTTP address.
 #[derive(Debug, Clone, PartialEq)]
@@ -39,6 +39,7 @@ pub struct Engine {
     /// The `host:port` of the P/D proxy for the engine's group.
     pub(crate) proxy: Option<String>,
     pub(crate) transfer: EngineTransfer,
+    pub(crate) pair_profile: Arc<PairProfile>,
     /// The data-parallel ranks behind the address. Empty if the index knows none yet.
     pub(crate) ranks: Vec<EngineRank>,
     /// Tokens per block as reported by the engine; 0 if unknown.
@@ -119,6 +120,7 @@ impl Engine {
             group: worker.pd_group.as_deref().map(Arc::from),
             proxy: worker.pd_proxy.clone(),
             transfer: EngineTransfer::from_worker(worker),
+            pair_profile: Arc::new(pair_profile(worker, kind)),
             ranks: Vec::new(),
             block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
             cache_tokens: cache_tokens.filter(|tokens| *tokens > 0),

@@ -5,6 +5,7 @@
 
 use kvindex_client::{EngineList, EngineSelection, ListedEngine};
 use kvindex_core::EngineKind;
+use kvindex_engines::workers::{PairMember, Pairing};
 use kvindex_engines::{ModelSelection, NameListing, UnknownModel, UnlistedNames, select_model};
 use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet};
 use quick_cache::sync::Cache;
@@ -169,13 +170,25 @@ impl FleetSnapshot {
                 .with_role(rank.engine.role.name())
                 .with_pd_group(rank.engine.group.as_deref())
         });
-        let candidates = ranks.iter().map(|rank| {
+        let members: Vec<_> = ranks
+            .iter()
+            .map(|rank| PairMember {
+                role: rank.engine.role,
+                group: rank.engine.group.as_deref(),
+                profile: &rank.engine.pair_profile,
+                is_withdrawn: rank.engine.is_withdrawn(),
+            })
+            .collect();
+        let pairing = Pairing::new(&members);
+        let candidates = ranks.iter().enumerate().map(|(position, rank)| {
             Candidate::new(rank.id)
                 .with_role(rank.engine.role)
                 .with_group(rank.engine.group.clone())
+                .with_class(pairing.class(position))
         });
+        let may_pair = |prefill, decode| pairing.allows(prefill, decode);
         ModelEngines {
-            candidates: Arc::new(candidates.collect()),
+            candidates: Arc::new(Candidates::new(candidates, may_pair)),
             list: EngineList::new(listed),
             positions: ranks.iter().map(|rank| rank.id).zip(0..).collect(),
         }

@@ -1,7 +1,10 @@
 //! An engine's KV transfer settings, taken from its worker's definition.
 
 use kvindex_client::v1;
-use kvindex_engines::workers::{Connector, DEFAULT_BOOTSTRAP_PORT, PeerAddress};
+use kvindex_core::EngineKind;
+use kvindex_engines::workers::{
+    Connector, DEFAULT_BOOTSTRAP_PORT, KvProperty, PairProfile, PeerAddress,
+};
 use std::collections::BTreeMap;
 
 /// How an engine exchanges KV blocks with others. The default says that nothing is known.
@@ -42,6 +45,20 @@ impl EngineTransfer {
     pub(crate) fn has_peer_tier(&self) -> bool {
         self.pull_key.is_some() || self.connectors.contains(&Connector::Offloading)
     }
+}
+
+/// Returns the facts that decide which engines a worker's engine may pair with.
+pub(super) fn pair_profile(worker: &v1::Worker, kind: EngineKind) -> PairProfile {
+    // An engine that the index does not know has a default worker, and its kind is only assumed.
+    if worker.worker_id.is_empty() {
+        return PairProfile::default();
+    }
+    let Some(transfer) = &worker.transfer else {
+        return PairProfile::new(kind, Vec::new(), |_| None);
+    };
+    let connectors = transfer.connectors().map(connector_from_proto).collect();
+    let value = |property: KvProperty| transfer.identity.get(property.name()).map(String::as_str);
+    PairProfile::new(kind, connectors, value)
 }
 
 /// Returns the address of a rank's peer tier, if that is known.

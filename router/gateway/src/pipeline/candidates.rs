@@ -155,24 +155,44 @@ impl EligibleEngines {
         if self.ranks.is_empty() {
             return Err(Refusal::nothing_decodes());
         }
-        // Without a prefill engine, exclude the decode engines that cannot compute a prompt. They
-        // would respond with status 400, which clients never retry.
-        if !needing_prefill.is_empty() && !self.has_prefill_engine() {
-            let loses_logprobs = self
-                .engines()
-                .all(|engine| request.loses_logprobs_in_pair(engine));
-            self.ranks = self.ranks.difference(&needing_prefill);
-            if self.ranks.is_empty() && loses_logprobs {
-                let message = "SGLang's prefill and decode engines cannot return the prompt's log probabilities for this \
-                    request; send it to /generate at a router, without streaming";
-                return Err(Refusal::new(RefusalReason::InvalidBody, message));
-            }
-            if self.ranks.is_empty() {
-                let message = "no prefill engine is available, and SGLang's decode engines cannot compute a prompt";
-                return Err(Refusal::no_endpoints(message));
-            }
+        if needing_prefill.is_empty() {
+            return Ok(self);
         }
-        Ok(self)
+        self.without_lone_decoders(request, &needing_prefill)
+    }
+
+    /// Leaves out the decode engines that cannot compute a prompt, and have no prefill engine to
+    /// pair with. They would respond with status 400, which clients never retry.
+    fn without_lone_decoders(
+        mut self,
+        request: &ClientRequest,
+        needing_prefill: &EngineSet,
+    ) -> Result<Self, Refusal> {
+        let candidates = &self.selection.model_engines.candidates;
+        let prefills = self.ranks.intersection(candidates.prefill_engines());
+        let paired = candidates.with_partner(needing_prefill, &prefills);
+        let left = self.ranks.difference(&needing_prefill.difference(&paired));
+        let has_lost_all_responders = left == prefills && left != self.ranks;
+        if !has_lost_all_responders {
+            self.ranks = left;
+            return Ok(self);
+        }
+        if !prefills.is_empty() {
+            let message = "the available prefill and decode engines may not form a pair, and SGLang's decode \
+                engines cannot compute a prompt; run `kvindex doctor`";
+            return Err(Refusal::no_endpoints(message));
+        }
+        if self
+            .engines()
+            .all(|engine| request.loses_logprobs_in_pair(engine))
+        {
+            let message = "SGLang's prefill and decode engines cannot return the prompt's log probabilities for this \
+                request; send it to /generate at a router, without streaming";
+            return Err(Refusal::new(RefusalReason::InvalidBody, message));
+        }
+        let message =
+            "no prefill engine is available, and SGLang's decode engines cannot compute a prompt";
+        Err(Refusal::no_endpoints(message))
     }
 
     /// Keeps the engines that the breakers allow. For a retry, that may be none.

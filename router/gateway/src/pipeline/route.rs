@@ -539,8 +539,8 @@ impl Routing<'_> {
         named.find(|rank| rank.dp_rank == chosen.dp_rank && self.engines.ranks.contains(rank.id))
     }
 
-    /// Converts a node's response to a route; `None` if the plan is invalid, or includes an
-    /// ineligible engine.
+    /// Converts a node's response to a route; `None` if the plan is invalid, includes an
+    /// ineligible engine, or pairs engines that conflict.
     fn resolve_route(&self, response: v1::ScheduleResponse) -> Option<Route> {
         let reason = scheduler_reason(response.reason());
         let steps = response
@@ -548,6 +548,14 @@ impl Routing<'_> {
             .into_iter()
             .map(|step| self.resolve_step(step));
         let plan = Plan::from_steps(steps.collect::<Option<Vec<_>>>()?).ok()?;
+        // An engine may have restarted with other weights while the request was queued, and a node
+        // of an earlier release pairs any engines of a group.
+        if let Some(decode) = plan.decoder() {
+            let prefill = &plan.first().engine.pair_profile;
+            if prefill.conflict(&decode.engine.pair_profile).is_some() {
+                return None;
+            }
+        }
         let id_of = |target: &RouteTarget| Some(self.find_rank(&target.scheduled)?.id);
         let local_plan = plan.as_ref().without_pull().filter_map(id_of)?;
         let fallbacks = response

@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Barrier, Notify, watch};
 
+use super::ext_proc::GatewayConnection;
 use super::rig::{Front, PATH, Rig, gateway_options};
 use crate::{GatewayOptions, Rules};
 
@@ -33,6 +34,15 @@ async fn start_router(rules: Rules) -> Rig {
 /// Adds an engine that serves every prompt. Like Mooncake's, a decode engine counts the whole
 /// prompt as cached.
 async fn add(rig: &Rig, role: &str, connector: KvConnector) -> ScriptedEngine {
+    add_with_weights(rig, role, connector, "").await
+}
+
+async fn add_with_weights(
+    rig: &Rig,
+    role: &str,
+    connector: KvConnector,
+    weights: &str,
+) -> ScriptedEngine {
     let engine = ScriptedEngine::without_routes();
     engine.answer("/metrics", "");
     let cached = match role {
@@ -46,6 +56,7 @@ async fn add(rig: &Rig, role: &str, connector: KvConnector) -> ScriptedEngine {
         address: Some(engine.address().to_string()),
         role: Some(role.into()),
         connector: connector.into(),
+        weights: weights.into(),
         ..v1::RegisterRequest::default()
     };
     match connector {
@@ -146,7 +157,7 @@ async fn each_connector_serves_without_an_object_in_the_response_and_the_hit_is_
         let decode = add(&rig, "decode", connector).await;
         let reply = send(&rig).await;
         assert_eq!(reply.status, 200, "{connector:?}: {}", reply.text());
-        let plan = format!("prefill {}, decode {}", prefill.address(), decode.address());
+        let plan = pair_plan(&prefill, &decode);
         assert_eq!(reply.header("x-kvindex-plan"), plan);
         assert_eq!(bodies(&prefill).len(), 1, "{connector:?}");
         let arrived = bodies(&decode).remove(0);
@@ -342,4 +353,81 @@ async fn sglang_decode_engine_gets_no_prompt_without_a_prefill_engine() {
     assert_eq!(reply.status, 503);
     assert!(reply.text().contains("no prefill engine"), "{reply:?}");
     assert!(bodies(&decode).is_empty());
+}
+
+fn pair_plan(prefill: &ScriptedEngine, decode: &ScriptedEngine) -> String {
+    format!("prefill {}, decode {}", prefill.address(), decode.address())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engines_with_other_weights_form_no_pair_with_or_without_a_node() {
+    for connector in [
+        KvConnector::Unspecified,
+        KvConnector::Nixl,
+        KvConnector::Mooncake,
+        KvConnector::Offloading,
+        KvConnector::SharedStore,
+        KvConnector::Sglang,
+    ] {
+        let mut rig = start_router(Rules::default()).await;
+        let old_prefill = add_with_weights(&rig, "prefill", connector, "v1").await;
+        let decode = add_with_weights(&rig, "decode", connector, "v2").await;
+        let alone = send(&rig).await;
+        if connector == KvConnector::Sglang {
+            assert_eq!(alone.status, 503);
+            assert!(alone.text().contains("may not form a pair"), "{alone:?}");
+            assert!(bodies(&decode).is_empty());
+        } else {
+            assert_eq!(alone.status, 200, "{connector:?}");
+            assert_eq!(bodies(&decode), [request()], "{connector:?}");
+        }
+        let prefill = add_with_weights(&rig, "prefill", connector, "v2").await;
+        let mut plans = Vec::new();
+        for _ in 0..3 {
+            plans.push(send(&rig).await.header("x-kvindex-plan").to_owned());
+        }
+        let _port = rig.index.take().unwrap().stop().await;
+        for _ in 0..3 {
+            plans.push(send(&rig).await.header("x-kvindex-plan").to_owned());
+        }
+        assert_eq!(
+            plans,
+            vec![pair_plan(&prefill, &decode); 6],
+            "{connector:?}"
+        );
+        assert!(bodies(&old_prefill).is_empty(), "{connector:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_does_not_replace_a_prefill_engine_by_one_with_other_weights() {
+    let rig = start_router(Rules::default()).await;
+    let other = add_with_weights(&rig, "prefill", KvConnector::Nixl, "v1").await;
+    let failing = add_with_weights(&rig, "prefill", KvConnector::Nixl, "v2").await;
+    failing.answer(PATH, StatusCode::INTERNAL_SERVER_ERROR);
+    let decode = add_with_weights(&rig, "decode", KvConnector::Nixl, "v2").await;
+    assert_eq!(send(&rig).await.status, 200);
+    assert_eq!(bodies(&failing).len(), 1);
+    assert_eq!(bodies(&decode), [request()]);
+    assert!(bodies(&other).is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn picker_names_only_a_prefill_engine_with_equal_weights() {
+    let options = GatewayOptions {
+        always_split: true,
+        ..gateway_options()
+    };
+    let rig = Rig::without_engines(Front::Picker, options).await;
+    let named_prefill = async || {
+        let connection = GatewayConnection::open(rig.address).await;
+        let headers = [(":path", PATH), ("authorization", KEY)];
+        let forwarded = connection.pick(&headers, &request()).await;
+        forwarded.header("x-prefiller-host-port").map(str::to_owned)
+    };
+    let _old = add_with_weights(&rig, "prefill", KvConnector::Nixl, "v1").await;
+    let _decode = add_with_weights(&rig, "decode", KvConnector::Nixl, "v2").await;
+    assert_eq!(named_prefill().await, None);
+    let new = add_with_weights(&rig, "prefill", KvConnector::Nixl, "v2").await;
+    assert_eq!(named_prefill().await, Some(new.address().to_string()));
 }

@@ -1,13 +1,14 @@
 //! Pulls: an engine fetches a prefix from a peer's host tier, instead of computing it.
 //!
 //! A pull never changes a completion, and never fails a request. An engine pulls only from one with
-//! the same *pull key*, which covers tenant, model, weights and KV format. An engine has no key if
-//! one of these is unknown, and its key is invalid after a restart until the node has queried the
-//! engine again. Requests with an adapter never pull, and no client or caller can name a source.
+//! the same *pull key*, which covers tenant, model, weights and KV format. An engine has no key
+//! unless a label or a commit identifies its weights, and its key is invalid after a restart until
+//! the node has queried the engine again. Requests with an adapter never pull, and no client or
+//! caller can name a source.
 //!
-//! This guarantee has two limits. Weights that change behind one path and revision need a new label
-//! from the operator. Behind a picker, an engine's error during a pull is retried only if the
-//! picker's proxy retries.
+//! This guarantee has two limits. The operator must change the label or the commit with the
+//! weights. Behind a picker, an engine's error during a pull is retried only if the picker's proxy
+//! retries.
 //!
 //! - `peers.rs` knows which engines may pull from each other, and which of them are connected.
 //! - `price.rs` learns how long a pull takes, and `links.rs` how long it waits for other pulls.
