@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from rig import processes, tools, web
+from rig.discovery import DiscoveredFleet, engine_pod
 from rig.engines import (
     CHAT,
     COMPLETIONS,
@@ -84,6 +85,23 @@ CASES = {
 def test_the_pair_answers_like_one_engine(pair, case):
     path, request, generated = CASES[case]
     response = web.send(pair.router.address, path, request)
+    body = json.load(response)
+    assert response.status == 200, body
+    plan = f"prefill {pair.prefill.address}, decode {pair.decode.address}"
+    assert response.headers["x-kvindex-plan"] == plan
+    assert generated(body) == generated(pair.alone.call(path, request))
+
+
+def test_equal_weights_on_separate_volumes_form_a_pair(pair):
+    pods = [
+        engine_pod(pair.prefill, "prefill", "one"),
+        engine_pod(pair.decode, "decode", "other"),
+    ]
+    fleet = DiscoveredFleet(pods)
+    assert "their weights may differ" in fleet.problems(pair.decode)
+    path, _, generated = CASES["chat"]
+    request = chat(16)
+    response = web.send(fleet.router.address, path, request)
     body = json.load(response)
     assert response.status == 200, body
     plan = f"prefill {pair.prefill.address}, decode {pair.decode.address}"

@@ -15,6 +15,7 @@ import pytest
 
 from rig import processes, tools, web
 from rig.connectors import Mooncake, Nixl, PeerTier
+from rig.discovery import DiscoveredFleet, engine_pod
 from rig.engines import BLOCK_SIZE, CHAT, Vllm
 from rig.gateway import EXPLAIN, PATIENT, Envoy, Picker, Router
 from rig.node import Node
@@ -31,13 +32,16 @@ PREFIX_TOKENS = 3500
 # The scheduler rightly plans no pulls between engines that compute faster than they transfer.
 TOKEN_SECONDS = 0.0002
 ANSWER_TOKENS = 8
+# Pulls need a commit as the revision. The answers of the engines depend on it.
+COMMIT = "a" * 40
+RETRAINED = "b" * 40
 both_forms = pytest.mark.parametrize("form", [{}, STREAMED], ids=["whole", "streamed"])
 
 
-def start_engine(connector, *flags):
+def start_engine(connector, revision=COMMIT):
     sizes = "--max-model-len", 16_384, "--num-gpu-blocks-override", 8192
     env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1}
-    return Vllm(*sizes, *flags, connector=connector, env=env)
+    return Vllm(*sizes, "--revision", revision, connector=connector, env=env)
 
 
 @pytest.fixture(scope="module")
@@ -275,7 +279,7 @@ def remote_kv_source(engine):
 def test_engines_with_other_weights_do_not_pull_from_each_other(peers):
     source = peers[0]
     # vLLM itself refuses a peer with another model path, but not one with another revision.
-    other = ready(start_engine(PeerTier(), "--revision", "retrained"))
+    other = ready(start_engine(PeerTier(), RETRAINED))
     fleet = Fleet([source, other])
 
     # Shows what is at stake. It also opens the connection, so that a pull by the router would succeed.
@@ -287,7 +291,7 @@ def test_engines_with_other_weights_do_not_pull_from_each_other(peers):
     body, answer = until("vLLM has pulled", forced_pull)
     assert answer.text != alone(other, body)
 
-    cause = f'pulls are off between worker {source.worker_id} and worker {other.worker_id}: revision is "default" and "retrained"'
+    cause = f'pulls are off between worker {source.worker_id} and worker {other.worker_id}: revision is "{COMMIT}" and "{RETRAINED}"'
 
     def doctor():
         """Returns the report without its line breaks."""
@@ -395,6 +399,44 @@ def test_the_prefill_engine_of_a_pair_pulls(peers):
     answer = assert_pulled(fleet.router, body, source, prefill)
     assert answer.steps == ["pull", "prefill", "decode"]
     until_risen(decode.received_tokens, received_before, 2 * PREFIX_TOKENS)
+
+
+def test_a_rollout_pairs_no_engines_of_two_revisions(peers):
+    old = {"prefill": peers[0], "decode": peers[1]}
+    new = ready(start_engine(PeerTier(), RETRAINED))
+    old_pods = [engine_pod(engine, role) for role, engine in old.items()]
+    for first_role in "prefill", "decode":
+        fleet = DiscoveredFleet([*old_pods, engine_pod(new, first_role)])
+        assert "cannot form a pair" in fleet.problems(new)
+        for _ in range(3):
+            body = question(new_text(PREFIX_WORDS))
+            answer = ask(fleet.router, body)
+            served_by = old["decode"] if answer.steps else new
+            assert answer.text == alone(served_by, body)
+
+        # One engine of each revision is left, so the decode engine serves alone.
+        fleet.drain(old[first_role])
+        decode = (old | {first_role: new})["decode"]
+        body = question(new_text(PREFIX_WORDS))
+        answer = ask(fleet.router, body)
+        assert (answer.steps, answer.text) == ([], alone(decode, body))
+        assert "must compute prompts itself" in fleet.problems(decode)
+        assert alone(new, body) != alone(old["decode"], body)
+
+
+def test_equal_weights_on_separate_volumes_form_a_pair(peers):
+    prefill, decode, _ = peers
+    pods = [
+        engine_pod(prefill, "prefill", "one"),
+        engine_pod(decode, "decode", "other"),
+    ]
+    fleet = DiscoveredFleet(pods)
+    assert "their weights may differ" in fleet.problems(decode)
+    body = question(new_text(PREFIX_WORDS))
+    received_before = decode.received_tokens()
+    answer = ask(fleet.router, body)
+    assert (answer.steps, answer.text) == (["prefill", "decode"], alone(prefill, body))
+    until_risen(decode.received_tokens, received_before, PREFIX_TOKENS)
 
 
 # Replacing engines

@@ -83,6 +83,7 @@ class Engine:
 
     def launch(self, *arguments, env):
         python = self.tool / "bin/python"
+        self.arguments = [str(argument) for argument in arguments]
         with processes.within(self.owner):
             self.process = processes.start(
                 self.worker_id, python, *arguments, env=self.env | env
