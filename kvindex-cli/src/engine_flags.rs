@@ -2,7 +2,7 @@
 
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
-use kvindex_engines::engine_command;
+use kvindex_engines::{EventAdvice, engine_command};
 
 /// Placeholder for the model in the suggested launch command. The real value is unknown, because an
 /// engine reports its served model name, not the path that it loaded.
@@ -17,12 +17,27 @@ pub(crate) fn engine_kind(engine: v1::EngineKind) -> EngineKind {
     }
 }
 
+/// Returns where a worker's engine should publish its events.
+pub(crate) fn event_advice(worker: &v1::Worker) -> EventAdvice {
+    let kind = engine_kind(worker.engine());
+    EventAdvice::for_engine(kind, worker.engine_version.as_deref(), worker.address())
+}
+
 /// Returns a line of advice, followed by the indented command that launches the engine.
-pub(crate) fn command_advice(kind: EngineKind) -> String {
-    let command = engine_command(kind, MODEL).replace('\n', "\n  ");
-    format!(
+pub(crate) fn command_advice(kind: EngineKind, events: EventAdvice) -> String {
+    let command = engine_command(kind, MODEL, events).replace('\n', "\n  ");
+    let mut advice = format!(
         "This command has all flags. Keep your other flags; engines on one machine need different ports:\n  {command}"
-    )
+    );
+    if let Some(registration) = events.registration() {
+        advice += &format!(
+            "\nThen give the node these ports, and --data-parallel-size if the engine has several ranks:\n  {registration}"
+        );
+    }
+    if events != EventAdvice::BindAll {
+        advice += "\nThe events contain prompts, so their ports stay on loopback. An engine in a container or on several machines needs tcp://*:PORT for both, and a firewall.";
+    }
+    advice
 }
 
 #[cfg(test)]
@@ -50,6 +65,20 @@ mod tests {
         }
         commands.retain(|command| command.contains("--kv-events-config"));
         commands
+    }
+
+    #[test]
+    fn guide_has_the_values_for_loopback() {
+        let page = include_str!("../../docs/engines/configuration.md");
+        let local = std::net::Ipv4Addr::LOCALHOST;
+        let binding = EventAdvice::BindLoopback(local);
+        let vllm = engine_command(EngineKind::Vllm, EXAMPLE_MODEL, binding);
+        assert!(page.contains(&vllm), "{vllm}");
+        let sglang = engine_command(EngineKind::Sglang, EXAMPLE_MODEL, binding);
+        let flag = sglang.lines().last().unwrap().trim();
+        assert!(page.contains(flag), "{flag}");
+        let registration = EventAdvice::ConnectOnLoopback(local).registration();
+        assert!(page.contains(&registration.unwrap()));
     }
 
     #[test]
@@ -83,7 +112,7 @@ mod tests {
             ] {
                 for command in commands_in(&page, program) {
                     // A page may add further flags.
-                    let wanted = engine_command(kind, MODEL);
+                    let wanted = engine_command(kind, MODEL, EventAdvice::BindAll);
                     let command = command.replace(EXAMPLE_MODEL, MODEL);
                     assert!(command.starts_with(&wanted), "{name}:\n{command}");
                     found.push(format!("{name} {}", kind.name()));

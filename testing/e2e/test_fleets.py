@@ -1,16 +1,18 @@
 """Fleets as people deploy them: real servers without KV events, and the pods of InferNex's chart."""
 
 import json
+import re
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import yaml
 
-from rig import ROOT, chart, tools, web
+from rig import ROOT, chart, processes, tools, web
 from rig.endpoints import EchoEngine
-from rig.engines import BLOCK_SIZE, CHAT, Vllm
+from rig.engines import BLOCK_SIZE, CHAT, Sglang, Vllm
 from rig.gateway import PATIENT, Envoy, Picker, Router
 from rig.kubefake import Kubefake
 from rig.llama_cpp import LlamaCpp
@@ -28,6 +30,8 @@ TURNS = 5
 UNCACHED_END = 2 * BLOCK_SIZE
 # Twice the time after which a silent vLLM is ejected.
 SILENT_SECONDS = 8
+# 127.0.0.1 in /proc/net/tcp.
+LOOPBACK_IN_PROC = "0100007F"
 
 
 def router_for(node, engines, ranks=1):
@@ -85,6 +89,58 @@ def test_turns_stay_at_their_rank_without_events(servers, ranks, node):
             assert web.metric(engine.address, series) > 0, "each rank has served"
 
 
+def listening_hosts(port):
+    """Returns the addresses at which a TCP port listens, as the kernel writes them."""
+    tables = [Path("/proc/net", name) for name in ("tcp", "tcp6")]
+    lines = [line for table in tables for line in table.read_text().splitlines()]
+    found = (re.search(rf": (\w+):{port:04X} \w+:0000 0A ", line) for line in lines)
+    return {each[1] for each in found if each}
+
+
+@pytest.mark.parametrize(
+    "kind, ranks",
+    [
+        pytest.param(Vllm, 2, marks=needs_vllm),
+        pytest.param(
+            Sglang, 1, marks=pytest.mark.needs(tools.SGLANG, tools.MODEL_FILES)
+        ),
+    ],
+)
+def test_advised_event_sockets_are_on_loopback_and_are_followed(kind, ranks, node):
+    engine = kind(ranks=ranks, has_events=False).wait_until_ready()
+    node.command("register", engine.address)
+
+    def advised_config():
+        printed = node.command("doctor", "--output", "json", check=False).stdout
+        for finding in json.loads(printed):
+            if finding["check"] == "engine flags":
+                return re.search(r"--kv-events-config '(.*)'", finding["next"])[1]
+        return None
+
+    config = until("doctor prints the command", advised_config)
+    config = config.replace(":5557", f":{engine.event_port}")
+    config = config.replace(":6590", f":{engine.replay_port}")
+    processes.kill(engine.process)
+    # The rig sets VLLM_HOST_IP as the command does.
+    engine.flags += ["--kv-events-config", config]
+    engine.start()
+    engine.wait_until_ready()
+
+    def live_streams():
+        for rank in range(ranks):
+            request = chat(message("user", text(time.time(), 100)))
+            headers = {"x-data-parallel-rank": str(rank)} if ranks > 1 else None
+            web.call(engine.address, *request, headers=headers)
+        streams = node.workers()[0]["streams"]
+        states = [stream["trust"]["state"] for stream in streams]
+        return states == ["live"] * ranks and streams
+
+    for stream in until("all ranks are live", live_streams):
+        for endpoint in stream["endpoint"], stream["replay_endpoint"]:
+            port = int(endpoint.rsplit(":", 1)[1])
+            assert listening_hosts(port) == {LOOPBACK_IN_PROC}, endpoint
+
+
 @needs_llama_cpp
 def test_llama_cpp_keeps_its_conversations_and_gets_no_advice_for_vllm(node):
     router = router_for(node, [LlamaCpp(), LlamaCpp()])
@@ -96,6 +152,9 @@ def test_llama_cpp_keeps_its_conversations_and_gets_no_advice_for_vllm(node):
         for word in "vllm serve", "--kv-events-config", "--enable-":
             assert word not in (done.stdout + done.stderr).lower(), command
     assert router.metric('blind_total{reason="tokenizer_rejected"}') == 0
+    # llama.cpp itself would answer this name.
+    other_model = chat(message("user", "Hello"), model="other")
+    assert web.send(router.address, *other_model).status == 404
 
 
 @needs_llama_cpp

@@ -134,7 +134,7 @@ def test_doctor_leads_from_each_wrong_registration_to_the_right_one(node):
     unused_port = f"tcp://*:{next(ports)}"
     node.command("register", simulator.address, "--replace", "--endpoint", unused_port)
     until("doctor names the flag", lambda: "--zmq-endpoint" in doctor(node))
-    assert "binds only" not in doctor(node)
+    assert "only connects" not in doctor(node)
     as_for_vllm = f"tcp://127.0.0.1:{simulator.event_port}"
     node.command("register", simulator.address, "--replace", "--endpoint", as_for_vllm)
     until("doctor names the direction", lambda: "only connects" in doctor(node))

@@ -40,6 +40,7 @@ pub use client::{EngineAddress, EngineCall, EngineClient, EngineError, InvalidEn
 pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADERS, pull_params};
 pub use probing::completion::UnusableEvents;
 pub use probing::describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
+pub use probing::event_advice::EventAdvice;
 pub use probing::event_sources::{EventSocket, EventSource};
 pub use probing::flags::{EngineFlag, FlagState, engine_command};
 pub use probing::load::{RankLoad, ScheduledRank, ScrapedLoad};

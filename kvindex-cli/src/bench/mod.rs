@@ -123,7 +123,7 @@ impl BenchArgs {
 
     /// Refuses to send the key to an HTTPS engine whose certificate is not verified.
     fn check_engine_trust(&self, options: &GatewayOptions) -> anyhow::Result<()> {
-        let has_key = !options.probe_key.headers().is_empty();
+        let has_key = options.probe_key.is_set();
         let is_unverified = matches!(options.engine_trust, ServerTrust::AnyCertificate);
         match self.engines.iter().find(|engine| engine.is_https) {
             Some(engine) if has_key && is_unverified => Err(failure::usage(format!(

@@ -4,6 +4,7 @@
 use http::Response;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client, Digests};
+use kvindex_engines::{EngineFlag, EventAdvice};
 use kvindex_ingest::TrustReason;
 use kvindex_net::HttpClient;
 use kvindex_server::node::NEVER_ANNOUNCED;
@@ -360,21 +361,24 @@ fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
 /// Returns a finding with the complete launch command for each kind of engine that lacks flags, so
 /// that one restart adds them all.
 fn engine_commands(workers: &[v1::Worker]) -> Vec<Finding> {
-    let mut lacking: BTreeMap<v1::EngineKind, usize> = BTreeMap::new();
+    let mut lacking: BTreeMap<(v1::EngineKind, EventAdvice), usize> = BTreeMap::new();
     for worker in workers {
         if worker.problems.iter().any(|found| !found.flag.is_empty()) {
-            *lacking.entry(worker.engine()).or_default() += 1;
+            let events = engine_flags::event_advice(worker);
+            *lacking.entry((worker.engine(), events)).or_default() += 1;
         }
     }
-    let finding = |(engine, count): (v1::EngineKind, usize)| {
+    let mut findings = Vec::new();
+    for ((engine, events), count) in lacking {
         let kind = engine_flags::engine_kind(engine);
         let what = format!(
             "flags are missing at {count} of the {} engines",
             kind.name()
         );
-        Finding::warning("engine flags", what, engine_flags::command_advice(kind))
-    };
-    lacking.into_iter().map(finding).collect()
+        let next = engine_flags::command_advice(kind, events);
+        findings.push(Finding::warning("engine flags", what, next));
+    }
+    findings
 }
 
 fn lacks_earlier_blocks(trust: &v1::Trust) -> bool {
@@ -414,6 +418,26 @@ fn partial_streams(workers: &[v1::Worker]) -> Option<Finding> {
     (count > 0).then(|| Finding::ok("streams", note))
 }
 
+/// Returns the remedy for a stream whose `endpoint` the node has never reached.
+fn connection_remedy(worker: &v1::Worker, endpoint: &str) -> String {
+    const SIMULATOR: &str = "llm-d's simulator only connects, so register tcp://*:PORT for it";
+    let events = EventAdvice::for_fixed_ports(endpoint.trim_start_matches("tcp://"));
+    let kind = engine_flags::engine_kind(worker.engine());
+    let mut advice = EngineFlag::KvEvents.advice(kind, events);
+    if advice.is_empty() {
+        advice = "with KV events enabled".to_owned();
+    }
+    if events == EventAdvice::BindAll {
+        format!(
+            "start the engine {advice}. Then let the node connect to it (NetworkPolicy, firewall, a container's port mapping). {SIMULATOR}"
+        )
+    } else {
+        format!(
+            "if the engine runs in a container, map its event ports to loopback. Otherwise start it {advice}. {SIMULATOR}"
+        )
+    }
+}
+
 fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
     for stream in &worker.streams {
         let subject = format!("worker {}, rank {}", worker.worker_id, stream.dp_rank);
@@ -440,11 +464,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 what,
                 "let the engine connect to this node's host and that port, as llm-d's simulator does with --zmq-endpoint. If the engine binds tcp://*:PORT itself, register its host in place of the `*`",
             ),
-            TrustState::Pending => Finding::warning(
-                "streams",
-                what,
-                "start the engine with KV events enabled, and with an endpoint such as tcp://*:5557, because vLLM binds only to `*`. Then let the node connect to it (NetworkPolicy, firewall, a container's port mapping). llm-d's simulator only connects, so register tcp://*:PORT for it",
-            ),
+            TrustState::Pending => Finding::warning("streams", what, connection_remedy(worker, stream.endpoint())),
             TrustState::Partial if lacks_earlier_blocks(trust) || has_unusable_events(trust) => continue,
             TrustState::Partial => Finding::warning("streams", what, "if this lasts, check the engine's event port and version, and the node's CPU"),
             TrustState::Suspect | TrustState::Unspecified => {

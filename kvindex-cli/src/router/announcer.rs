@@ -7,7 +7,7 @@
 
 use kvindex_client::{Client, v1};
 use kvindex_core::EngineKind;
-use kvindex_engines::EngineFlag;
+use kvindex_engines::{EngineFlag, EventAdvice};
 use kvindex_gateway::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -29,6 +29,7 @@ struct EngineSetup {
     engine: v1::EngineKind,
     version: Option<String>,
     has_events: bool,
+    event_advice: EventAdvice,
     missing_flags: BTreeSet<EngineFlag>,
     /// The problems that no flag corrects, each with its remedy.
     other_problems: Vec<String>,
@@ -52,6 +53,7 @@ impl EngineSetup {
             engine: worker.engine(),
             version: worker.engine_version.clone(),
             has_events: !worker.without_events,
+            event_advice: engine_flags::event_advice(worker),
             missing_flags,
             other_problems,
         }
@@ -78,7 +80,7 @@ pub(super) struct Announcer {
     /// The workers that were not ready at the last poll.
     awaited: Vec<String>,
     announced: BTreeMap<String, EngineSetup>,
-    explained: BTreeSet<(v1::EngineKind, EngineFlag)>,
+    explained: BTreeSet<(v1::EngineKind, EventAdvice, EngineFlag)>,
 }
 
 impl Announcer {
@@ -164,9 +166,10 @@ impl Announcer {
             return Vec::new();
         }
         let kind = engine_flags::engine_kind(setup.engine);
+        let events = setup.event_advice;
         // Reverse the order, because the most beneficial flag sorts last.
         let missing = setup.missing_flags.iter().rev().copied();
-        let is_explained = |flag| self.explained.contains(&(setup.engine, flag));
+        let is_explained = |flag| self.explained.contains(&(setup.engine, events, flag));
         if missing.clone().all(is_explained) {
             let labels: Vec<String> = missing.map(|flag| label(flag, kind)).collect();
             return vec![format!("  would gain from {}", labels.join(", "))];
@@ -175,7 +178,7 @@ impl Announcer {
             "\nThe router works with engines as they are. These flags would gain more:".to_owned(),
         ];
         for flag in missing {
-            self.explained.insert((setup.engine, flag));
+            self.explained.insert((setup.engine, events, flag));
             lines.push(format!("  {}\n    {}", label(flag, kind), flag.gain()));
         }
         // Also list the flags whose state the engine never reports, because they may be missing
@@ -190,7 +193,7 @@ impl Announcer {
                 ));
             }
         }
-        lines.push(format!("\n{}", engine_flags::command_advice(kind)));
+        lines.push(format!("\n{}", engine_flags::command_advice(kind, events)));
         lines
     }
 }
@@ -269,11 +272,23 @@ mod tests {
                 let explanation = format!("{name}\n    {}", flag.gain());
                 assert!(text.contains(&explanation), "{text}");
                 assert!(
-                    text.ends_with(&engine_flags::command_advice(kind)),
+                    text.ends_with(&engine_flags::command_advice(kind, EventAdvice::BindAll)),
                     "{text}"
                 );
             }
         }
+    }
+
+    #[test]
+    fn local_and_remote_engines_each_get_their_own_command() {
+        let workers = ["10.0.0.7:8000", "127.0.0.1:8000"].map(|address| v1::Worker {
+            address: Some(address.into()),
+            ..worker(address, &["--kv-events-config"])
+        });
+        let news = Announcer::default().news(&listing(&workers, &[]));
+        assert!(news[0].contains("tcp://*:6590"), "{news:?}");
+        assert!(news[1].contains("VLLM_HOST_IP=127.0.0.1 "), "{news:?}");
+        assert!(news[1].contains("tcp://127.0.0.1:6590"), "{news:?}");
     }
 
     #[test]

@@ -119,7 +119,8 @@ pub(crate) struct GatewayArgs {
     /// File with the engines' API key (their --api-key)
     ///
     /// Used for health probes and for the embedded node's calls to engines. Client requests keep
-    /// their own keys.
+    /// their own keys. A router then also requires a key at the routes where vLLM checks none, such
+    /// as /tokenize.
     #[arg(long, value_name = "PATH")]
     engine_key_file: Option<PathBuf>,
     /// Log level; info logs every request. `--output json` selects JSON logs

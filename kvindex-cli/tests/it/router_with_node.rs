@@ -92,7 +92,8 @@ fn router_serves_engines_as_they_are_and_as_they_become_ready() {
         "--kv-events-config\n    kvindex then knows",
         "--enable-scale-out\n    kvindex then",
         "--enable-prompt-tokens-details, if it is not set",
-        "vllm serve MODEL",
+        "VLLM_HOST_IP=127.0.0.1 vllm serve MODEL",
+        r#""endpoint": "tcp://*:0", "replay_endpoint": "tcp://127.0.0.1:6590""#,
     ] {
         assert!(printed.contains(part), "{part}: {printed}");
     }
@@ -301,6 +302,49 @@ fn node_inside_gets_the_key_and_the_file_and_ignores_the_variable() {
 }
 
 #[test]
+fn router_with_an_engine_key_needs_a_key_where_vllm_checks_none() {
+    let engine = plain_engine("m");
+    // Like vLLM, the engine checks the key only below `/v1`.
+    engine.answer_with("/v1/models", |request| {
+        let status = if request.header("authorization") == "Bearer secret" {
+            StatusCode::OK
+        } else {
+            StatusCode::UNAUTHORIZED
+        };
+        let models = json!({"data": [{"id": "m", "owned_by": "vllm"}]});
+        std::future::ready((status, Json(models)))
+    });
+    let paths = [
+        "/tokenize",
+        "/detokenize",
+        "/pooling",
+        "/classify",
+        "/generative_scoring",
+    ];
+    for path in paths {
+        engine.answer(path, "{}");
+    }
+    let folder = Folder::new("router");
+    let key = folder.file("key");
+    std::fs::write(&key, "secret").unwrap();
+    let address = engine.address().to_string();
+    let router = KVINDEX.start_server(&mut router_command(&[&address, "--engine-key-file", &key]));
+    // An engine that serves a prompt without a key does not open these routes.
+    wait_until_served(&router, "m");
+    for path in paths {
+        let request =
+            || Request::post(format!("{}{path}", router.url)).json(&json!({"model": "m"}));
+        assert_eq!(request().send_blocking().status, 401, "{path}");
+        for (credential, status) in [("Bearer wrong", 401), ("Bearer secret", 200)] {
+            let response = request()
+                .header("authorization", credential)
+                .send_blocking();
+            assert_eq!(response.status, status, "{path}, {credential}");
+        }
+    }
+}
+
+#[test]
 fn node_inside_sends_nothing_to_an_engine_that_the_ca_does_not_accept() {
     let engine = plain_engine("llama");
     let folder = Folder::new("router");
@@ -398,5 +442,5 @@ fn register_takes_several_engines_and_goes_on_after_a_failure() {
         finding["next"].as_str().unwrap()
     };
     assert!(advice_of("publishes no KV events").contains("kvindex then knows"));
-    assert!(advice_of("flags are missing").contains("vllm serve MODEL"));
+    assert!(advice_of("flags are missing").contains("VLLM_HOST_IP=127.0.0.1 vllm serve MODEL"));
 }

@@ -2,7 +2,9 @@
 
 use kvindex_core::engine::parse_version;
 use kvindex_core::internal::EngineRole;
-use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState, ReportGap};
+use kvindex_engines::{
+    EngineDescription, EngineFlag, EventAdvice, EventSource, FlagState, ReportGap,
+};
 
 use crate::node::{EngineProblem, ScrapeOutcome};
 use kvindex_engines::UnusableEvents;
@@ -33,7 +35,11 @@ pub(super) fn find(
         problems.extend(missing_event_source(worker, reported));
     }
     if !worker.streams.is_empty() && !sources.is_empty() {
-        problems.extend(replay_problem(worker, sources));
+        problems.extend(replay_problem(
+            worker,
+            sources,
+            event_advice(worker, reported),
+        ));
         problems.extend(stream_problem(worker, sources, connected));
     }
     problems
@@ -79,8 +85,16 @@ fn is_decode(worker: &WorkerDefinition, reported: &EngineDescription) -> bool {
     reported.role.unwrap_or(defined) == EngineRole::Decode
 }
 
+/// Returns where the worker's engine should publish its events.
+fn event_advice(worker: &WorkerDefinition, reported: &EngineDescription) -> EventAdvice {
+    let address = worker.spec.address.as_deref().unwrap_or_default();
+    let kind = reported.kind.unwrap_or_default();
+    EventAdvice::for_engine(kind, reported.version.as_deref(), address)
+}
+
 fn missing_flags(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec<EngineProblem> {
     let kind = reported.kind.unwrap_or_default();
+    let events = event_advice(worker, reported);
     let pushes_events = worker.ranks().is_empty();
     let has_written_streams =
         !worker.streams.is_empty() && !worker.from_engine.contains(&EngineField::Streams);
@@ -105,7 +119,11 @@ fn missing_flags(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec
         };
         problems.push(EngineProblem {
             message: flag.symptom().to_owned(),
-            remedy: format!("start the engine {}. {}", flag.advice(kind), flag.gain()),
+            remedy: format!(
+                "start the engine {}. {}",
+                flag.advice(kind, events),
+                flag.gain()
+            ),
             alarm,
             flag: Some(flag.name(kind)),
         });
@@ -141,6 +159,7 @@ fn missing_event_source(
         return Some(EngineProblem::warning(message, remedy));
     }
     let gain = EngineFlag::KvEvents.gain();
+    let advice = EngineFlag::KvEvents.advice(kind, event_advice(worker, reported));
     if worker.spec.pod.is_some() {
         // Report only a pod that has no event stream although its events are not disabled. Disabled
         // events are reported as a missing flag, and ranks in other pods may have workers of their
@@ -149,10 +168,7 @@ fn missing_event_source(
             UnusableEvents::from_description(reported, &address) == Some(UnusableEvents::Off);
         let message = "discovery has found no port at which the pod publishes KV events; `kvindex discover --explain` \
                        shows why";
-        let remedy = format!(
-            "start the engine {}. {gain}",
-            EngineFlag::KvEvents.advice(kind)
-        );
+        let remedy = format!("start the engine {advice}. {gain}");
         return (worker.lacks_events() && !is_off).then(|| EngineProblem::warning(message, remedy));
     }
     // The messages omit the address, so that workers with the same problem can be grouped.
@@ -161,14 +177,19 @@ fn missing_event_source(
     let (message, remedy) = match UnusableEvents::from_description(reported, &address)? {
         // Already reported as a missing flag.
         UnusableEvents::Off => return None,
-        UnusableEvents::NotReported => (
-            "the engine does not report where it publishes KV events; vLLM does since 0.31"
-                .to_owned(),
-            format!(
-                "start the engine {}, and give its ports with {give_endpoints}",
-                EngineFlag::KvEvents.advice(kind)
-            ),
-        ),
+        UnusableEvents::NotReported => {
+            let message =
+                "the engine does not report where it publishes KV events; vLLM does since 0.31";
+            let events = EventAdvice::for_fixed_ports(&address.authority);
+            let mut remedy = format!(
+                "start the engine {}",
+                EngineFlag::KvEvents.advice(kind, events)
+            );
+            if events.registration().is_none() {
+                remedy += &format!(", and give its ports with {give_endpoints}");
+            }
+            (message.to_owned(), remedy)
+        }
         UnusableEvents::SeveralMachines => (
             "some ranks publish KV events on other machines, whose addresses it does not report"
                 .to_owned(),
@@ -179,9 +200,7 @@ fn missing_event_source(
                 "rank {rank} does not publish its KV events on a TCP port of the engine's host, and kvindex follows no \
                  other address that an engine names"
             ),
-            format!(
-                r#"set "endpoint": "tcp://*:5557" in its --kv-events-config, or give the endpoints with {give_endpoints}"#
-            ),
+            format!("start the engine {advice}, or give the endpoints with {give_endpoints}"),
         ),
     };
     Some(EngineProblem::warning(message, format!("{remedy}. {gain}")))
@@ -226,7 +245,11 @@ fn differences(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec<E
     problems
 }
 
-fn replay_problem(worker: &WorkerDefinition, sources: &[EventSource]) -> Option<EngineProblem> {
+fn replay_problem(
+    worker: &WorkerDefinition,
+    sources: &[EventSource],
+    events: EventAdvice,
+) -> Option<EngineProblem> {
     let remedy = if worker
         .streams
         .iter()
@@ -236,9 +259,10 @@ fn replay_problem(worker: &WorkerDefinition, sources: &[EventSource]) -> Option<
     } else if sources.iter().all(|source| source.replay.is_some())
         && !worker.from_engine.contains(&EngineField::Streams)
     {
-        REGISTER_AGAIN
+        REGISTER_AGAIN.to_owned()
     } else {
-        r#"add "replay_endpoint": "tcp://*:6590" to the engine's --kv-events-config"#
+        let endpoint = events.replay_endpoint();
+        format!(r#"add "replay_endpoint": "{endpoint}" to the engine's --kv-events-config"#)
     };
     Some(EngineProblem::warning(
         "the worker has no replay endpoint, so lost events cannot be recovered",

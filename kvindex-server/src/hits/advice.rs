@@ -658,9 +658,10 @@ mod tests {
     fn remedies_spell_flags_as_the_engine_command_does() {
         use kvindex_core::EngineKind::{Sglang, Vllm};
         use kvindex_engines::EngineFlag::{CachedTokens, Rendering};
-        assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Vllm)));
-        assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Sglang)));
-        assert!(remedy_without_match("no_render_route").contains(&Rendering.advice(Vllm)));
+        use kvindex_engines::EventAdvice::BindAll;
+        assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Vllm, BindAll)));
+        assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Sglang, BindAll)));
+        assert!(remedy_without_match("no_render_route").contains(&Rendering.advice(Vllm, BindAll)));
     }
 
     /// Returns the counts of a fleet in which 30 % of the tokens were evicted `age` turnovers

@@ -5,12 +5,10 @@
 use kvindex_core::EngineKind;
 
 use crate::probing::describe::EngineDescription;
+use crate::probing::event_advice::EventAdvice;
 
 /// SGLang's default `--page-size`, in tokens.
 const DEFAULT_PAGE_SIZE: u32 = 1;
-
-const VLLM_EVENTS: &str = r#"--kv-events-config '{"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590"}'"#;
-const SGLANG_EVENTS: &str = r#"--kv-events-config '{"publisher": "zmq", "endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590"}'"#;
 
 /// An engine setting that kvindex recommends. vLLM and SGLang spell most of them differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,7 +80,10 @@ impl EngineFlag {
                 Some(Add("--enable-cache-report")),
             ),
             Self::Rendering => (Some(Add("--enable-scale-out")), None),
-            Self::KvEvents => (Some(Add(VLLM_EVENTS)), Some(Add(SGLANG_EVENTS))),
+            Self::KvEvents => (
+                Some(Add("--kv-events-config")),
+                Some(Add("--kv-events-config")),
+            ),
         };
         match kind {
             EngineKind::Vllm => vllm,
@@ -188,30 +189,56 @@ impl EngineFlag {
         Self::ALL.into_iter().find(|flag| flag.name(kind) == name)
     }
 
-    /// Returns how to start the engine, such as `with --page-size 16` or
-    /// `without --disable-log-stats`; empty if this kind of engine has no such flag.
-    #[must_use]
-    pub fn advice(self, kind: EngineKind) -> String {
-        match self.spelling(kind) {
-            Some(Spelling::Add(text) | Spelling::AddForSomeModels(text)) => format!("with {text}"),
-            Some(Spelling::Remove(text)) => format!("without {text}"),
-            None => String::new(),
+    /// Returns the flag with its value, as shell arguments.
+    fn arguments(self, kind: EngineKind, events: EventAdvice) -> Option<String> {
+        let (Spelling::Add(text) | Spelling::AddForSomeModels(text) | Spelling::Remove(text)) =
+            self.spelling(kind)?;
+        if self == Self::KvEvents {
+            return Some(format!("{text} '{}'", events.config(kind)));
         }
+        Some(text.to_owned())
+    }
+
+    /// Returns how to start the engine, such as `with --page-size 16` or
+    /// `without --disable-log-stats`; empty if this kind of engine has no such flag. `events`
+    /// applies only to [`Self::KvEvents`].
+    #[must_use]
+    pub fn advice(self, kind: EngineKind, events: EventAdvice) -> String {
+        let Some(arguments) = self.arguments(kind, events) else {
+            return String::new();
+        };
+        if self.is_removal(kind) {
+            return format!("without {arguments}");
+        }
+        let mut advice = format!("with {arguments}");
+        if self == Self::KvEvents {
+            if let Some(variable) = events.variable(kind) {
+                advice += &format!(" and the environment variable {variable}");
+            }
+            if let Some(command) = events.registration() {
+                advice += &format!(", and run `{command}`");
+            }
+        }
+        advice
     }
 }
 
 /// Returns the shell command that starts an engine with all recommended flags, one per line.
 /// `model` is not quoted.
 #[must_use]
-pub fn engine_command(kind: EngineKind, model: &str) -> String {
-    let mut lines = vec![if kind == EngineKind::Sglang {
+pub fn engine_command(kind: EngineKind, model: &str, events: EventAdvice) -> String {
+    let program = if kind == EngineKind::Sglang {
         format!("python -m sglang.launch_server --model-path {model}")
     } else {
         format!("vllm serve {model}")
+    };
+    let mut lines = vec![match events.variable(kind) {
+        Some(variable) => format!("{variable} {program}"),
+        None => program,
     }];
     for flag in EngineFlag::ALL {
-        if let Some(Spelling::Add(text)) = flag.spelling(kind) {
-            lines.push(text.to_owned());
+        if matches!(flag.spelling(kind), Some(Spelling::Add(_))) {
+            lines.extend(flag.arguments(kind, events));
         }
     }
     lines.join(" \\\n  ")
@@ -224,7 +251,7 @@ mod tests {
 
     #[test]
     fn errors_spell_the_flag_as_the_engine_command_does() {
-        let advice = EngineFlag::Rendering.advice(EngineKind::Vllm);
+        let advice = EngineFlag::Rendering.advice(EngineKind::Vllm, EventAdvice::BindAll);
         for error in [PromptError::NoRenderRoute, PromptError::Truncated] {
             assert!(error.to_string().ends_with(&advice), "{error}");
         }

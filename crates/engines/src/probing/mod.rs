@@ -3,6 +3,7 @@
 
 pub(crate) mod completion;
 pub(crate) mod describe;
+pub(crate) mod event_advice;
 pub(crate) mod event_sources;
 pub(crate) mod flags;
 pub(crate) mod load;

@@ -214,7 +214,7 @@ async fn engine_without_usable_events_is_registered_with_a_warning() {
         ),
         (
             |engine| engine.answer(SOURCES, NO_ROUTE),
-            "--endpoint tcp://HOST:5557",
+            "--endpoint bind+tcp://127.0.0.1:5557",
         ),
         (
             |engine| engine.answer(SOURCES, r#"{"0": {"endpoint": "tcp://private.invalid:1"}}"#),
@@ -235,6 +235,10 @@ async fn engine_without_usable_events_is_registered_with_a_warning() {
         let problems = format!("{:?}", worker.problems);
         assert!(problems.contains(remedy), "{problems}");
         assert!(!problems.contains("private"), "{problems}");
+        // The engine is on loopback, so no remedy opens a port on all addresses.
+        for open in ["*:5557", "*:6590"] {
+            assert!(!problems.contains(open), "{problems}");
+        }
         assert!(worker.problems.iter().all(|problem| !problem.alarm));
     }
 }

@@ -45,6 +45,12 @@ impl ProbeKey {
         Renewable::load(load).map(Self)
     }
 
+    /// Returns true if the operator has given a key.
+    #[must_use]
+    pub fn is_set(&self) -> bool {
+        !self.headers().is_empty()
+    }
+
     /// Returns the headers that carry the key as it was read last; none without a key.
     #[must_use]
     pub fn headers(&self) -> HeaderMap {

@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::queueing::credential_flow;
+use crate::fleet::ProbeKey;
 
 /// Headers that carry a credential.
 pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", "api-key"];
@@ -103,10 +104,16 @@ impl Callers {
     }
 
     /// Returns true if the engines check credentials, and none has accepted the key in these
-    /// headers for a prompt.
-    pub(crate) fn lacks_accepted_key(&self, headers: &HeaderMap) -> bool {
+    /// headers for a prompt. The operator's `engine_key` shows that they check, even before one has
+    /// refused a credential, and even if some serve prompts without a key.
+    pub(crate) fn lacks_accepted_key(&self, headers: &HeaderMap, engine_key: &ProbeKey) -> bool {
         let key = credential_flow(headers);
-        self.are_checked.load(Ordering::Relaxed) && self.keys.get(&key) != Some(KeyState::Accepted)
+        let is_accepted = self.keys.get(&key) == Some(KeyState::Accepted);
+        if engine_key.is_set() {
+            let is_empty = key == credential_flow(&HeaderMap::new());
+            return is_empty || !is_accepted;
+        }
+        self.are_checked.load(Ordering::Relaxed) && !is_accepted
     }
 
     /// Returns true if an engine has served a request with this key. An engine that refuses it may

@@ -243,8 +243,9 @@ impl Router {
         let author = self.header_author();
         let flow = request_flow(&headers, author);
         let body = accept_body(body, flow, downstream.lease).await?;
+        let engine_key = &self.options.gateway.probe_key;
         if paths::is_unprotected(parts.uri.path())
-            && self.pipeline.callers.lacks_accepted_key(&headers)
+            && self.pipeline.callers.lacks_accepted_key(&headers, engine_key)
             // Boxed, because few requests need it.
             && !Box::pin(self.models.accepts_credential(&headers)).await
         {
