@@ -53,7 +53,9 @@ pub use rendering::render::Renderer;
 pub use requests::anchors::AnchorHasher;
 pub use requests::api::Api;
 pub use requests::blind_reason::BlindReason;
-pub use requests::body::{BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, SAMPLING, TRANSFER};
+pub use requests::body::{
+    BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, SAMPLING, TRANSFER, overlong_name,
+};
 pub use requests::client_name::{ClientName, InvalidClientName};
 pub use requests::media::{
     MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia,

@@ -5,7 +5,9 @@
 //! different field names from it.
 
 use bytes::Bytes;
-use kvindex_engines::{BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, TransferOptions};
+use kvindex_engines::{
+    BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, TransferOptions, overlong_name,
+};
 use memchr::memmem;
 
 const MEDIA_TYPE: &str = "multipart/form-data";
@@ -22,7 +24,7 @@ const TRUE_WORDS: [&str; 6] = ["true", "t", "yes", "y", "on", "1"];
 /// engines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RequestForm {
-    /// The model's name; `None` if it is missing, or longer than [`MAX_MODEL_BYTES`].
+    /// The model's name; `None` if it is missing. A name above [`MAX_MODEL_BYTES`] is shortened.
     pub(crate) model: Option<String>,
     /// Whether the client asks for a streamed response.
     pub(crate) is_streamed: bool,
@@ -74,6 +76,9 @@ impl RequestForm {
         for part in split_parts(body, boundary)? {
             let Part { name, value } = Part::parse(part).ok_or(FormError::InvalidPart)?;
             match name {
+                b"model" if value.len() > MAX_MODEL_BYTES => {
+                    form.model = Some(overlong_name(value));
+                }
                 b"model" => form.model = short_text(value).map(str::to_owned),
                 b"stream" => form.is_streamed = short_text(value).is_some_and(is_true),
                 _ if name == EXTRA_ARGS.as_bytes() && !value.is_empty() => {
@@ -233,6 +238,13 @@ mod tests {
                 assert_eq!(form.model.as_deref(), Some("whisper"), "{model}");
             }
         }
+    }
+
+    #[test]
+    fn overlong_model_name_does_not_count_as_absent() {
+        let model = part("name=model", &"m".repeat(MAX_MODEL_BYTES + 1));
+        let name = parse(&[model]).unwrap().model.unwrap();
+        assert!(name.len() < 100 && name.ends_with('…'), "{name}");
     }
 
     #[test]

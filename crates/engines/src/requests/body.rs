@@ -51,6 +51,8 @@ const UNCACHED_FIELDS: [&str; 4] = [
 
 /// Maximum length of a model's name, in JSON. Logs and error texts repeat it.
 pub const MAX_MODEL_BYTES: usize = 1024;
+/// The part of a longer name that logs and error texts repeat.
+const SHOWN_NAME_BYTES: usize = 64;
 /// Maximum number of fields. vLLM knows about 80.
 const MAX_FIELDS: usize = 1024;
 /// Maximum length of a field's name. Unlike values, names are copied.
@@ -244,6 +246,14 @@ impl RequestBody {
             .and_then(|_| self.get("model"))
     }
 
+    /// Like [`Self::model`], but a name that is too long becomes an [`overlong_name`].
+    pub fn requested_model(&self) -> Option<String> {
+        match self.raw("model")?.strip_prefix(b"\"") {
+            Some(name) if name.len() >= MAX_MODEL_BYTES => Some(overlong_name(name)),
+            _ => self.model(),
+        }
+    }
+
     /// Returns true if the client asks for a streamed response.
     pub fn is_streamed(&self) -> bool {
         self.raw("stream").is_some_and(|value| value == "true")
@@ -350,6 +360,14 @@ impl<'a> Visitor<'a> for FieldSplitter<'a> {
         }
         Ok(body)
     }
+}
+
+/// Returns a short stand-in for a model name above [`MAX_MODEL_BYTES`], which no engine lists. If
+/// the name counted as absent instead, any model could answer the request.
+#[must_use]
+pub fn overlong_name(name: &[u8]) -> String {
+    let start = name.get(..SHOWN_NAME_BYTES).unwrap_or(name);
+    format!("{}…", String::from_utf8_lossy(start))
 }
 
 #[cfg(test)]

@@ -339,7 +339,7 @@ async fn token_ids_are_accepted_and_invalid_requests_rejected() {
         (
             json!({"model": "other", "prompt": "x"}),
             404,
-            "no such model",
+            "no engine serves the model",
         ),
         (json!({"model": "simulated"}), 400, "prompt or messages"),
     ] {

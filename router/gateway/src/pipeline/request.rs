@@ -163,7 +163,7 @@ impl RequestHead<'_> {
         let demand = Demand::read(api, &body);
         Ok(ParsedBody {
             api,
-            model: body.model(),
+            model: body.requested_model(),
             suits_pull: suits_pull(api, &demand, &body),
             demand,
             is_streamed: body.is_streamed(),

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use kvindex_client::v1;
-use kvindex_engines::UnlistedNames;
+use kvindex_engines::{MAX_MODEL_BYTES, UnlistedNames};
 use kvindex_testkit::engine::{Json, OTHER_PATHS};
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
@@ -57,6 +57,10 @@ async fn engines_that_check_no_name_get_an_unlisted_one_on_no_route() {
         }
         for (name, status) in [("m", 200), ("alias", 200), ("m:70b", 404)] {
             assert_eq!(status_for(&rig, name).await, status, "{front:?}, {name}");
+        }
+        for length in MAX_MODEL_BYTES - 3..MAX_MODEL_BYTES + 2 {
+            let status = status_for(&rig, &"m".repeat(length)).await;
+            assert_eq!(status, 404, "{front:?}, {length}");
         }
     };
     join_all(FRONTS.map(run)).await;
