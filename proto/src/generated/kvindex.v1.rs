@@ -479,7 +479,7 @@ pub struct GroupMatch {
     /// Name of the group.
     #[prost(string, tag = "1")]
     pub pd_group: ::prost::alloc::string::String,
-    /// Best worker for prefill: role `prefill`, `aggregate` or none.
+    /// Best worker for prefill: role `prefill`, `aggregate` or none. Only one that may form a pair with `decode`.
     #[prost(message, optional, tag = "2")]
     pub prefill: ::core::option::Option<WorkerMatch>,
     /// Best worker for decode: role `decode`, `aggregate` or none.
@@ -4910,8 +4910,8 @@ pub struct RegisterRequest {
     /// The `port` of the engine's `p2p` tier; 0 means what the engine reports. Rank n listens on this port + n.
     #[prost(uint32, tag = "43")]
     pub peer_port: u32,
-    /// A label for the engine's weights, such as `v1`. Engines pull from each other only if their labels are equal, and
-    /// they differ in nothing that they report. Needed for pulls unless the engine or its pod reports the weights' identity.
+    /// A label for the engine's weights, such as `v1`. Engines with different labels neither pull from each other nor form
+    /// a P/D pair. Needed for pulls unless the engine's revision is a commit.
     #[prost(string, tag = "44")]
     pub weights: ::prost::alloc::string::String,
     /// A name for the store behind the engine's tier `external`, such as a folder of files, if other engines use it too.
@@ -4969,7 +4969,7 @@ pub struct RegisterResponse {
     /// Whether the engine has no KV events that the node can follow; see `Worker.without_events`.
     #[prost(bool, tag = "3")]
     pub without_events: bool,
-    /// Why the worker cannot work in a P/D pair. It is registered all the same.
+    /// What is wrong with the worker's P/D pairs. It is registered all the same.
     #[prost(message, repeated, tag = "4")]
     pub problems: ::prost::alloc::vec::Vec<EngineProblem>,
 }

@@ -1608,7 +1608,7 @@ type GroupMatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the group.
 	PdGroup string `protobuf:"bytes,1,opt,name=pd_group,json=pdGroup,proto3" json:"pd_group,omitempty"`
-	// Best worker for prefill: role `prefill`, `aggregate` or none.
+	// Best worker for prefill: role `prefill`, `aggregate` or none. Only one that may form a pair with `decode`.
 	Prefill *WorkerMatch `protobuf:"bytes,2,opt,name=prefill,proto3,oneof" json:"prefill,omitempty"`
 	// Best worker for decode: role `decode`, `aggregate` or none.
 	Decode        *WorkerMatch `protobuf:"bytes,3,opt,name=decode,proto3,oneof" json:"decode,omitempty"`

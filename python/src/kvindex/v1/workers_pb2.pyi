@@ -141,7 +141,7 @@ class ListWorkersRequest(_message.Message):
     def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., with_engine_states: bool = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "pools", "list_version", "hashings", "engine_states", "awaited_workers", "max_index_bytes")
+    __slots__ = ("workers", "pools", "list_version", "hashings", "engine_states", "awaited_workers", "max_index_bytes", "open_queries")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     POOLS_FIELD_NUMBER: _ClassVar[int]
     LIST_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -149,6 +149,7 @@ class ListWorkersResponse(_message.Message):
     ENGINE_STATES_FIELD_NUMBER: _ClassVar[int]
     AWAITED_WORKERS_FIELD_NUMBER: _ClassVar[int]
     MAX_INDEX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    OPEN_QUERIES_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[Worker]
     pools: _containers.RepeatedCompositeFieldContainer[Pool]
     list_version: ListVersion
@@ -156,7 +157,8 @@ class ListWorkersResponse(_message.Message):
     engine_states: _containers.RepeatedCompositeFieldContainer[EngineState]
     awaited_workers: _containers.RepeatedCompositeFieldContainer[AwaitedWorker]
     max_index_bytes: int
-    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ..., awaited_workers: _Optional[_Iterable[_Union[AwaitedWorker, _Mapping]]] = ..., max_index_bytes: _Optional[int] = ...) -> None: ...
+    open_queries: bool
+    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ..., awaited_workers: _Optional[_Iterable[_Union[AwaitedWorker, _Mapping]]] = ..., max_index_bytes: _Optional[int] = ..., open_queries: bool = ...) -> None: ...
 
 class AwaitedWorker(_message.Message):
     __slots__ = ("worker_id", "reason")
