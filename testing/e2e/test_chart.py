@@ -3,6 +3,7 @@
 import functools
 import json
 import re
+import shutil
 import textwrap
 
 import kubernetes_validate
@@ -34,6 +35,8 @@ MONITORED = [
     'networkPolicy.monitoring=[{"podSelector": {}}]',
 ]
 ROUTERS = ["router.enabled=true", "router.replicaCount=2"]
+# The name of the Job that creates the Secrets, and of the objects that it needs.
+JOB = "kvindex-secrets"
 
 
 @functools.cache
@@ -89,7 +92,7 @@ def test_each_golden_file_has_a_values_file():
 
 def test_plain_manifests_are_the_defaults(assert_current):
     head = "# Rendered from the chart's defaults by .ci/check --write.\n"
-    head += "# Set the image, then: kubectl apply -f deploy/manifests/kvindex.yaml\n"
+    head += "# Set both images, then: kubectl apply -f deploy/manifests/kvindex.yaml\n"
     head += f"apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {chart.NAMESPACE}\n"
     helm_lines = (
         r"(?m)^( *(helm\.sh/chart|app\.kubernetes\.io/managed-by)|# Source):.*\n"
@@ -138,6 +141,8 @@ def test_grants_only_the_rights_that_discovery_needs(example):
     config = chart.node_config(example)
     assert bool(of_kind(example, "ClusterRole")) == ('namespace = "*"' in config)
     for role in of_kind(example, "Role", "ClusterRole"):
+        if role["metadata"]["name"] == JOB:
+            continue
         for rule in role["rules"]:
             assert set(rule["verbs"]) == {"get", "list", "watch"}
             assert "*" not in rule["resources"] + rule["apiGroups"]
@@ -147,7 +152,7 @@ def test_grants_only_the_rights_that_discovery_needs(example):
 
 @each_example
 def test_pods_have_no_privileges(example):
-    for workload in of_kind(example, "StatefulSet", "Deployment"):
+    for workload in of_kind(example, "StatefulSet", "Deployment", "Job"):
         pod = workload["spec"]["template"]["spec"]
         assert pod["containers"][0]["securityContext"] == {
             "allowPrivilegeEscalation": False,
@@ -172,7 +177,7 @@ def test_nodes_have_time_to_stop():
 @each_example
 def test_only_nodes_reach_the_peer_port(example):
     for policy in of_kind(example, "NetworkPolicy"):
-        for rule in policy["spec"]["ingress"]:
+        for rule in policy["spec"].get("ingress", []):
             if any(port["port"] == "peers" for port in rule["ports"]):
                 assert rule["from"] == [{"podSelector": policy["spec"]["podSelector"]}]
 
@@ -281,6 +286,140 @@ def test_nodes_and_pickers_get_the_secrets_for_engines():
     assert secret_of(node, path) == ("api-key", "key")
 
 
+def variables(pod):
+    return {item["name"]: item.get("value") for item in pod["containers"][0]["env"]}
+
+
+@each_example
+def test_renders_no_secret(example):
+    assert not of_kind(example, "Secret")
+    assert not re.search("kvi_|BEGIN", chart.rendered(example))
+
+
+@each_example
+def test_only_the_example_for_infernex_is_open(example):
+    settings = chart.node_config(example) + str(chart.node_variables(example)).lower()
+    assert ("remote_queries" in settings) == (example == "infernex")
+    assert "remote_changes" not in settings and "allow_plaintext" not in settings
+    if of_kind(example, "StatefulSet"):
+        assert ("/etc/kvindex/access/" in settings) == (example != "infernex")
+        assert ("peer_cert" in settings) == (example != "edge")
+
+
+def test_routers_and_pickers_get_only_the_client_token():
+    found = with_picker(*ROUTERS)
+    for name in "kvindex-router", "kvindex-picker":
+        pod = found["Deployment", name]["template"]["spec"]
+        [path] = re.findall(
+            r"--token-file=(\S+)", " ".join(pod["containers"][0]["args"])
+        )
+        assert secret_of(pod, path) == ("kvindex-client-token", "token")
+        assert not re.search("admin-token|peer-certificate", json.dumps(pod))
+    node = found["StatefulSet", "kvindex"]["template"]["spec"]
+    path = variables(node)["KVINDEX_TOKEN_FILE"]
+    assert secret_of(node, path) == ("kvindex-admin-token", "token")
+
+
+@pytest.mark.parametrize(
+    ("values", "generated"),
+    [
+        ("access.tokens=true", ["client", "admin", "peer"]),
+        ("access.tokens=false", ["peer"]),
+        ("access.secretName=own", ["peer"]),
+        ("tls.peer.enabled=false", ["client", "admin"]),
+        ("tls.peer.secretName=own", ["client", "admin"]),
+        ("cluster.enabled=false,replicaCount=1", ["client", "admin"]),
+        ("access.secretName=own,tls.peer.secretName=own,rbac.create=false", []),
+    ],
+)
+def test_job_creates_the_secrets_that_the_values_do_not_name(values, generated):
+    found = chart.objects(chart.template("--set", values).stdout)
+    created = dict(re.findall(r"--(\w+)-secret=([\w-]+)", str(found.get(("Job", JOB)))))
+    assert list(created) == generated
+    if not generated:
+        assert JOB not in (name for _, name in found)
+        return
+    create, by_name, *others = found["Role", JOB]["rules"]
+    assert create["verbs"] == ["create"]
+    assert by_name["resourceNames"] == list(created.values())
+    assert all(rule["verbs"] == ["get"] and rule["resourceNames"] for rule in others)
+
+
+def test_generated_secrets_do_not_change_the_file_that_old_pods_read():
+    opened = chart.template("--set", "access.tokens=false,tls.peer.enabled=false")
+    config = chart.objects(opened.stdout)["ConfigMap", "kvindex"]
+    assert config == objects("default")["ConfigMap", "kvindex"]
+
+
+def test_reused_values_of_an_older_chart_are_closed(folder):
+    """`helm upgrade --reuse-values` replaces the chart's defaults by those of the installed one."""
+    older = shutil.copytree(chart.CHART, folder / "kvindex")
+    values = yaml.safe_load((older / "values.yaml").read_text())
+    del values["access"]["tokens"], values["tls"]["peer"]["enabled"]
+    del values["secretsJob"]
+    (older / "values.yaml").write_text(yaml.safe_dump(values))
+    assert chart.template(folder=older).stdout == chart.rendered("default")
+
+
+def test_job_runs_where_the_nodes_run_but_is_not_taken_for_one():
+    settings = {
+        "imagePullSecrets": [{"name": "registry"}],
+        "nodeSelector": {"pool": "system"},
+        "tolerations": [{"operator": "Exists"}],
+    }
+    values = settings | {"podLabels": {"sidecar.istio.io/inject": "true"}}
+    found = chart.objects(chart.template(values=values).stdout)
+    pod = found["Job", JOB]["spec"]["template"]
+    assert settings.items() <= pod["spec"].items()
+    labels = pod["metadata"]["labels"]
+    assert labels["sidecar.istio.io/inject"] == "false"
+
+    def selects_the_pod(spec):
+        selector = spec.get("selector") or spec.get("podSelector")
+        return (
+            selector and selector.get("matchLabels", selector).items() <= labels.items()
+        )
+
+    selecting = [
+        key
+        for key, spec in with_picker(*ROUTERS).items()
+        if selects_the_pod(spec or {})
+    ]
+    assert selecting == [("NetworkPolicy", JOB)]
+    [excluded] = re.findall(r"name notin \((.*)\)", chart.node_config("default"))
+    assert labels["app.kubernetes.io/name"] in excluded.split(",")
+
+
+def test_the_guides_policy_admits_only_nodes_to_the_event_ports_of_the_guides():
+    section = pages.section("docs/operate/kubernetes.md", "Network policy")
+    [policy] = map(yaml.safe_load, pages.code_blocks(section, "yaml"))
+    validate(json.dumps(policy))
+    guides = [
+        ROOT / "README.md",
+        *ROOT.glob("docs/router/*.md"),
+        *ROOT.glob("docs/use/*.md"),
+    ]
+    advised = {
+        int(port)
+        for guide in guides
+        for port in re.findall(r'endpoint": ?"tcp://\*:([1-9]\d*)', guide.read_text())
+    }
+    assert len(advised) == 2
+    for number in advised:
+        [[peer]] = (
+            rule["from"]
+            for rule in policy["spec"]["ingress"]
+            for port in rule["ports"]
+            if port["port"] <= number <= port.get("endPort", port["port"])
+        )
+        [names] = peer["podSelector"]["matchExpressions"]
+        with_node = of_kind("default", "StatefulSet") + of_kind("router", "Deployment")
+        assert names["values"] == [
+            item["spec"]["template"]["metadata"]["labels"][names["key"]]
+            for item in with_node
+        ]
+
+
 def test_pickers_are_evicted_one_at_a_time():
     budget = with_picker()["PodDisruptionBudget", "kvindex-picker"]
     assert (budget["selector"], budget["maxUnavailable"]) == (picker_selector(), 1)
@@ -375,7 +514,7 @@ def test_switches_of_the_nodes_apply_to_the_pickers():
 
 
 def test_single_router_is_the_only_pod():
-    workloads = of_kind("router", "StatefulSet", "Deployment")
+    workloads = of_kind("router", "StatefulSet", "Deployment", "Job")
     assert [item["metadata"]["name"] for item in workloads] == ["kvindex-router"]
 
 
@@ -441,7 +580,7 @@ def test_pod_labels_and_annotations_reach_every_pod():
         'podAnnotations={"team": "ai"}',
     )
     pods = [spec["template"] for spec in found.values() if "template" in (spec or {})]
-    assert len(pods) == 3
+    assert len(pods) == 4
     for pod in pods:
         assert pod["metadata"]["labels"]["sidecar.istio.io/inject"] == "false"
         assert pod["metadata"]["annotations"]["team"] == "ai"

@@ -16,7 +16,7 @@ import pytest
 
 from rig import ROOT, processes, release, tools, web
 from rig.background import repeating
-from rig.chart import CHART, HELM
+from rig.chart import CHART, HELM, client_headers
 from rig.gateway import BYTE_TOKENS, PATIENT
 from rig.kubernetes import PATIENCE, Kubernetes, has_condition
 from rig.kubernetes_gateway import ServiceEnvoy
@@ -101,8 +101,9 @@ def wait_for_pods(kubernetes, selector, number):
     until(f"{number} pods with {selector} are ready", are_ready, PATIENCE)
 
 
-def workers(node):
-    return json.loads(web.call(node, "/v1/workers"))["workers"]
+def workers(kubernetes, node):
+    headers = client_headers(kubernetes)
+    return json.loads(web.call(node, "/v1/workers", headers=headers))["workers"]
 
 
 def wait_for_engines(kubernetes, number):
@@ -113,7 +114,8 @@ def wait_for_engines(kubernetes, number):
         until(
             f"{node} has the workers {engines}",
             lambda node=node: (
-                sorted(worker["address"] for worker in workers(node)) == engines
+                sorted(worker["address"] for worker in workers(kubernetes, node))
+                == engines
             ),
         )
     for picker in addresses(kubernetes, PICKERS, 9003):
@@ -168,9 +170,12 @@ def cache_prompt(kubernetes, engine):
     web.call(engine, "/v1/completions", request)
     tokens = json.loads(web.call(engine, "/tokenize", request))["tokens"]
     query = {"prompt": {"model": "simulated", "token_ids": tokens}}
+    headers = client_headers(kubernetes)
 
     def has_prompt(node):
-        rows = json.loads(web.call(node, "/v1/match", query))["workers"]
+        rows = json.loads(web.call(node, "/v1/match", query, headers=headers))[
+            "workers"
+        ]
         return any(
             (row["matched_tokens"], row["trust"]["state"]) == (CACHED_TOKENS, "live")
             for row in rows
@@ -274,7 +279,7 @@ def test_trial_values_install_on_one_node_with_two_cores(kubernetes):
 @needs_installation
 def test_repeated_prompt_hits_the_cache_of_a_discovered_engine(kubernetes, envoy):
     (pod,) = kubernetes.pods(ENGINES)
-    (worker,) = workers(addresses(kubernetes, NODES, 9590)[0])
+    (worker,) = workers(kubernetes, addresses(kubernetes, NODES, 9590)[0])
     assert worker["worker_id"].startswith(f"default.{pod['metadata']['name']}.")
     request = new_request()
     assert [ask(envoy, request).cached_tokens for _ in range(3)] == [
@@ -386,7 +391,7 @@ def test_terminating_engine_keeps_its_blocks_and_gets_no_request(kubernetes, env
         until(
             f"{node} knows that the pod terminates",
             lambda node=node: any(
-                worker["pod_terminating"] for worker in workers(node)
+                worker["pod_terminating"] for worker in workers(kubernetes, node)
             ),
         )
     for picker in addresses(kubernetes, PICKERS, 9003):

@@ -194,7 +194,7 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router)"
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router,kvindex-secrets)"
     source = "kubernetes"
     
     [server]
@@ -431,6 +431,7 @@ spec:
             - --admin-listen=[::]:9003
             - --output=json
             - --server=http://kvindex-nodes.ai-inference.svc:9590
+            - --token-file=/etc/kvindex/token
           ports:
             - {name: ext-proc, containerPort: 9002}
             - {name: admin, containerPort: 9003}
@@ -438,6 +439,13 @@ spec:
           readinessProbe: {grpc: {port: 9003, service: readiness}, periodSeconds: 2}
           resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"100m","memory":"128Mi"}}
           securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"privileged":false,"readOnlyRootFilesystem":true}
+          volumeMounts:
+            - {name: secrets, mountPath: /etc/kvindex, readOnly: true}
+      volumes:
+        - name: secrets
+          projected:
+            sources:
+              - secret: {name: kvindex-client-token, items: [{key: token, path: token}]}
 ---
 # Source: kvindex/templates/statefulset.yaml
 apiVersion: apps/v1
@@ -525,6 +533,14 @@ spec:
               value: $(POD_NAME).kvindex-peers.ai-inference.svc:9591
             - name: KVINDEX_ADVERTISE
               value: $(POD_NAME).kvindex-peers.ai-inference.svc:9590
+            - {name: KVINDEX_ACCESS_FILE, value: /etc/kvindex/access/access.toml}
+            - {name: KVINDEX_ACCESS_OPEN_METRICS, value: "true"}
+            # For commands in the pod, such as kubectl exec ... -- kvindex workers.
+            - {name: KVINDEX_TOKEN_FILE, value: /etc/kvindex/access/token}
+            - {name: KVINDEX_TLS_PEER_CERT, value: /etc/kvindex/tls/peer/tls.crt}
+            - {name: KVINDEX_TLS_PEER_KEY, value: /etc/kvindex/tls/peer/tls.key}
+            - {name: KVINDEX_TLS_PEER_CA, value: /etc/kvindex/tls/peer/ca.crt}
+            - {name: KVINDEX_TLS_PEER_NAME, value: kvindex-peers.ai-inference.svc}
           ports:
             - name: http
               containerPort: 9590
@@ -577,10 +593,24 @@ spec:
               readOnly: true
             - name: data
               mountPath: /var/lib/kvindex
+            - name: peer-tls
+              mountPath: /etc/kvindex/tls/peer
+              readOnly: true
+            - name: access
+              mountPath: /etc/kvindex/access
+              readOnly: true
       volumes:
         - name: config
           configMap:
             name: kvindex
+        - name: peer-tls
+          secret:
+            secretName: kvindex-peer-certificate
+            defaultMode: 0440
+        - name: access
+          secret:
+            secretName: kvindex-admin-token
+            defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -685,3 +715,134 @@ spec:
   targetPorts:
     - number: 8000
   endpointPickerRef: {name: kvindex-picker, port: {number: 9002}, failureMode: FailClose}
+---
+# Source: kvindex/templates/secrets.yaml
+# Lets the Job run in a namespace that denies all traffic by default.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-secrets
+      app.kubernetes.io/instance: kvindex
+  policyTypes: ["Ingress", "Egress"]
+  egress:
+    # DNS at any address, because node-local DNS caches are not pods.
+    - ports:
+        - {port: 53, protocol: UDP}
+        - {port: 53, protocol: TCP}
+    # The API server, which no pod selector matches.
+    - ports:
+        - {port: 443, protocol: TCP}
+        - {port: 6443, protocol: TCP}
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+automountServiceAccountToken: false
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+rules:
+  # Kubernetes cannot limit `create` to names.
+  - {apiGroups: [""], resources: ["secrets"], verbs: ["create"]}
+  - {apiGroups: [""], resources: ["secrets"], verbs: ["get", "update"], resourceNames: ["kvindex-client-token","kvindex-admin-token","kvindex-peer-certificate"]}
+  - {apiGroups: ["apps"], resources: ["statefulsets"], verbs: ["get"], resourceNames: ["kvindex"]}
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvindex-secrets}
+subjects:
+  - {kind: ServiceAccount, name: kvindex-secrets, namespace: ai-inference}
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "0"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  # A Job's image cannot change, so `kubectl apply` with a new one needs the old Job to be gone.
+  ttlSecondsAfterFinished: 30
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/instance: kvindex
+        app.kubernetes.io/name: kvindex-secrets
+        sidecar.istio.io/inject: "false"
+      annotations:
+        linkerd.io/inject: disabled
+    spec:
+      # Each failed attempt leaves a pod, whose log has the cause.
+      restartPolicy: Never
+      serviceAccountName: kvindex-secrets
+      automountServiceAccountToken: true
+      enableServiceLinks: false
+      securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
+      containers:
+        - name: secrets
+          image: "registry.example/kvindex:0.1.0"
+          imagePullPolicy: IfNotPresent
+          args:
+            - secrets
+            - --namespace=ai-inference
+            - --client-secret=kvindex-client-token
+            - --admin-secret=kvindex-admin-token
+            - --peer-secret=kvindex-peer-certificate
+            - --peer-name=kvindex-peers.ai-inference.svc
+            - --stateful-set=kvindex
+            - "--label=app.kubernetes.io/name=kvindex-secrets"
+          resources:
+            requests: {cpu: 50m, memory: 128Mi}
+            limits: {cpu: 200m, memory: 128Mi}
+          securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"privileged":false,"readOnlyRootFilesystem":true}

@@ -411,6 +411,10 @@ spec:
               value: $(POD_NAME).kvindex-peers.ai-inference.svc:9591
             - name: KVINDEX_ADVERTISE
               value: $(POD_NAME).kvindex-peers.ai-inference.svc:9590
+            - {name: KVINDEX_ACCESS_FILE, value: /etc/kvindex/access/access.toml}
+            - {name: KVINDEX_ACCESS_OPEN_METRICS, value: "true"}
+            # For commands in the pod, such as kubectl exec ... -- kvindex workers.
+            - {name: KVINDEX_TOKEN_FILE, value: /etc/kvindex/access/token}
             - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector.tracing:4317"}
             - {name: OTEL_TRACES_SAMPLER, value: parentbased_traceidratio}
             - {name: OTEL_TRACES_SAMPLER_ARG, value: "0.01"}
@@ -478,6 +482,9 @@ spec:
             - name: peer-tls
               mountPath: /etc/kvindex/tls/peer
               readOnly: true
+            - name: access
+              mountPath: /etc/kvindex/access
+              readOnly: true
       volumes:
         - name: config
           configMap:
@@ -493,6 +500,10 @@ spec:
         - name: peer-tls
           secret:
             secretName: kvindex-peers
+            defaultMode: 0440
+        - name: access
+          secret:
+            secretName: kvindex-admin-token
             defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
@@ -956,3 +967,130 @@ spec:
           secret:
             name: kvindex-public
             key: ca.crt
+---
+# Source: kvindex/templates/secrets.yaml
+# Lets the Job run in a namespace that denies all traffic by default.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-secrets
+      app.kubernetes.io/instance: kvindex
+  policyTypes: ["Ingress", "Egress"]
+  egress:
+    # DNS at any address, because node-local DNS caches are not pods.
+    - ports:
+        - {port: 53, protocol: UDP}
+        - {port: 53, protocol: TCP}
+    # The API server, which no pod selector matches.
+    - ports:
+        - {port: 443, protocol: TCP}
+        - {port: 6443, protocol: TCP}
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+automountServiceAccountToken: false
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+rules:
+  # Kubernetes cannot limit `create` to names.
+  - {apiGroups: [""], resources: ["secrets"], verbs: ["create"]}
+  - {apiGroups: [""], resources: ["secrets"], verbs: ["get", "update"], resourceNames: ["kvindex-client-token","kvindex-admin-token"]}
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvindex-secrets}
+subjects:
+  - {kind: ServiceAccount, name: kvindex-secrets, namespace: ai-inference}
+---
+# Source: kvindex/templates/secrets.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-secrets
+  name: kvindex-secrets
+  namespace: ai-inference
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "0"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  # A Job's image cannot change, so `kubectl apply` with a new one needs the old Job to be gone.
+  ttlSecondsAfterFinished: 30
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/instance: kvindex
+        app.kubernetes.io/name: kvindex-secrets
+        sidecar.istio.io/inject: "false"
+      annotations:
+        linkerd.io/inject: disabled
+    spec:
+      # Each failed attempt leaves a pod, whose log has the cause.
+      restartPolicy: Never
+      serviceAccountName: kvindex-secrets
+      automountServiceAccountToken: true
+      enableServiceLinks: false
+      securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
+      containers:
+        - name: secrets
+          image: "registry.example/kvindex:0.1.0"
+          imagePullPolicy: IfNotPresent
+          args:
+            - secrets
+            - --namespace=ai-inference
+            - --client-secret=kvindex-client-token
+            - --admin-secret=kvindex-admin-token
+            - "--label=app.kubernetes.io/name=kvindex-secrets"
+          resources:
+            requests: {cpu: 50m, memory: 128Mi}
+            limits: {cpu: 200m, memory: 128Mi}
+          securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"privileged":false,"readOnlyRootFilesystem":true}

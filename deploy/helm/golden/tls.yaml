@@ -129,7 +129,7 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router)"
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router,kvindex-secrets)"
     source = "kubernetes"
     
     [server]

@@ -99,7 +99,7 @@ picker:
   engineCASecretName: ""    # ca.crt; default: any certificate is accepted
   engineServerName: ""      # name in all engines' certificates; default: each pod's IP address
   # For calls to the index. If it uses TLS, its secret must also contain ca.crt.
-  tokenSecretName: ""       # key: token, with the rights read and schedule
+  tokenSecretName: ""       # with access.secretName. Key: token, with the rights read and schedule
   clientCertSecretName: ""  # tls.crt and tls.key
   pulls: true               # engines with a peer tier pull prefixes from each other: see docs/router/kv-transfer.md
   extraArgs: []             # flags of `kvindex picker serve`
@@ -131,7 +131,10 @@ tls:
     clientCASecretName: ""  # ca.crt: the CA of client certificates
     clientAuth: require     # require or optional; needs clientCASecretName
   peer:
-    secretName: ""          # tls.crt, tls.key, ca.crt; always mutual
+    # Mutual TLS between the nodes. With false, any pod that reaches their peer port can join the cluster.
+    # All nodes must stop before this changes: see docs/operate/kubernetes.md#switch-tls-between-nodes-on.
+    enabled: true
+    secretName: ""          # tls.crt, tls.key, ca.crt; default: a generated certificate that needs no renewal
   # Lets cert-manager create and renew both secrets.
   certManager:
     enabled: false
@@ -139,11 +142,20 @@ tls:
     duration: 2160h
     renewBefore: 720h
 
-# Bearer tokens: a Secret with the access file of docs/operate/security.md. Without it, every client that can reach the port may
-# query, and changes are accepted only inside a node's pod (kubectl exec, kubectl port-forward).
+# Bearer tokens: see docs/operate/kubernetes.md#tls-and-tokens.
 access:
+  # With false, every client that can reach the nodes may query them, and changes are accepted only inside a node's pod
+  # (kubectl exec, kubectl port-forward). The callers of dialects need that, because they send no token.
+  tokens: true
+  # A Secret with your own access file (docs/operate/security.md). Default: a generated token for clients, in the Secret
+  # FULLNAME-client-token, and another for commands in the nodes' pods.
   secretName: ""
   key: access.toml
+
+# The Job that creates the generated tokens and the peers' certificate, unless they exist.
+secretsJob:
+  # An existing account, required if rbac.create or serviceAccount.create is false. Default: the chart creates one.
+  serviceAccountName: ""
 
 rbac:
   create: true
@@ -184,7 +196,7 @@ networkPolicy:
     - {from: 9003, to: 9003}      # a pool's master
   # Addresses of engines outside of the watched namespace: pods on the host's network, external machines.
   engineCIDRs: []
-  # Addresses of the API server. Empty: any address with these ports.
+  # Addresses of the API server, for discovery, the pickers and the Job for the Secrets. Empty: any address with these ports.
   apiServer:
     cidrs: []
     ports: [443, 6443]
@@ -240,7 +252,7 @@ securityContext:
   capabilities:
     drop: ["ALL"]
 
-# These eight values apply to all pods.
+# These eight values apply to all pods. Of the affinities, the Job for the Secrets takes only nodeAffinity.
 podAntiAffinity: soft       # soft, hard or none: run the replicas on different machines
 topologySpread: true        # spread the replicas over zones, if there are several
 priorityClassName: ""

@@ -1,4 +1,4 @@
-"""Renders the Helm chart."""
+"""Renders the Helm chart, and reads what it has installed."""
 
 import functools
 import json
@@ -12,13 +12,13 @@ HELM = tools.HELM / "bin/helm"
 NAMESPACE = "ai-inference"
 
 
-def template(*arguments, values=None, version="1.33", check=True):
+def template(*arguments, values=None, version="1.33", check=True, folder=CHART):
     """Runs `helm template` for a version of Kubernetes. `values` override the files among the arguments."""
     command = [
         HELM,
         "template",
         "kvindex",
-        CHART,
+        folder,
         "--namespace",
         NAMESPACE,
         "--kube-version",
@@ -85,3 +85,18 @@ def node_pod(example):
         found.get(("StatefulSet", "kvindex")) or found["Deployment", "kvindex-router"]
     )
     return workload["spec"]["template"]["spec"]
+
+
+def node_variables(example):
+    """Returns the environment of the first node in one of the `examples`."""
+    return {
+        item["name"]: item["value"].replace("$(POD_NAME)", "kvindex-0")
+        for item in node_pod(example)["containers"][0]["env"]
+        if item["name"] != "POD_NAME"
+    }
+
+
+def client_headers(kubernetes, namespace="default"):
+    """Returns the HTTP header with the client token that an installation has generated."""
+    token = kubernetes.secret("kvindex-client-token", namespace)["token"]
+    return {"authorization": f"Bearer {token}"}

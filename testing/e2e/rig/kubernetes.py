@@ -3,6 +3,7 @@
 There are no cgroups, so limits are not enforced. The network plugin does not enforce NetworkPolicies.
 """
 
+import base64
 import hashlib
 import io
 import json
@@ -89,6 +90,11 @@ class Kubernetes:
         """Returns the pods with these labels, including those that are starting or terminating."""
         path = f"/api/v1/namespaces/{namespace}/pods?labelSelector={selector}"
         return self.get(path)["items"]
+
+    def secret(self, name, namespace="default"):
+        """Returns the texts of a Secret by their keys."""
+        data = self.get(f"/api/v1/namespaces/{namespace}/secrets/{name}")["data"]
+        return {key: base64.b64decode(value).decode() for key, value in data.items()}
 
     def add_namespace(self, name):
         """Returns when the namespace can have pods."""

@@ -3,6 +3,9 @@
 service:
   name: cache-indexer-service
   port: 8080
+# hermes-router sends no token. So every pod in networkPolicy.clients may query the nodes; by default, the whole namespace.
+access:
+  tokens: false
 config:
   discovery:
     # The engines, and the proxy of each P/D group.

@@ -1,5 +1,6 @@
 # llm-d. Its guide "precise prefix cache routing" enables KV events. The engines must bind their endpoint (tcp://*:5556,
 # "pod discovery") instead of connecting to llm-d's endpoint picker. Add a replay_endpoint if it is missing.
+# The plugin in llm-d's picker needs the token of the Secret kvindex-client-token: see docs/use/llm-d.md.
 config:
   discovery:
     pod_selector: llm-d.ai/role

@@ -1,4 +1,5 @@
-# TLS on every port: cert-manager creates and renews the certificates; clients need a certificate and a token.
+# TLS on every port: cert-manager creates and renews the certificates; clients need a certificate, and a token of
+# your own access file.
 tls:
   certManager:
     enabled: true
@@ -6,7 +7,10 @@ tls:
   public:
     clientCASecretName: kvindex-clients-ca
     clientAuth: require
+  peer:
+    enabled: true
 access:
+  tokens: true
   secretName: kvindex-access
 networkPolicy:
   clients:

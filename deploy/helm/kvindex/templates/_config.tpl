@@ -35,7 +35,7 @@ the cluster when it stops, instead of taking its vote with it. */}}
     {{- $_ := set $keys "tls.client_auth" .Values.tls.public.clientAuth -}}
   {{- end -}}
 {{- end -}}
-{{- if include "kvindex.peerSecret" . -}}
+{{- if and (include "kvindex.usesPeerTls" .) (not (include "kvindex.generatesPeerCertificate" .)) -}}
   {{- $_ := set $keys "tls.peer_cert" (printf "%s/peer/tls.crt" $tls) -}}
   {{- $_ := set $keys "tls.peer_key" (printf "%s/peer/tls.key" $tls) -}}
   {{- $_ := set $keys "tls.peer_ca" (printf "%s/peer/ca.crt" $tls) -}}
@@ -89,7 +89,7 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- if and (include "kvindex.discovers" .) (not (hasKey $config "discovery.pod_selector")) (not (hasKey $config "discovery.service_selector")) (not .Values.app.serviceDiscovery.labelSelector) -}}
   {{- if regexMatch "^[0-9]+$" (get $config "discovery.port" | toString) }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
   {{- /* All other pods. Only those that run an engine become workers. */ -}}
-  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker,%[1]s-router)" (include "kvindex.name" .))) $config -}}
+  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker,%[1]s-router,%[1]s-secrets)" (include "kvindex.name" .))) $config -}}
 {{- end -}}
 {{- if not (or (include "kvindex.isNodeInside" .) (hasKey $config "server.max_cores")) -}}
   {{- with include "kvindex.maxCores" . }}{{ $_ := set $config "server.max_cores" (int .) }}{{ end -}}

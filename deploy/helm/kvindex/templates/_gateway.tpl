@@ -28,7 +28,7 @@ securityContext: {{ toJson $values.podSecurityContext }}
 - --server-name={{ include "kvindex.serviceName" $root }}.{{ $root.Release.Namespace }}.svc
 - --ca=/etc/kvindex/ca.crt
 {{- end }}
-{{- if $own.tokenSecretName }}
+{{- if include "kvindex.roleTokenSecret" . }}
 - --token-file=/etc/kvindex/token
 {{- end }}
 {{- if $own.clientCertSecretName }}
@@ -62,7 +62,7 @@ securityContext: {{ toJson $values.podSecurityContext }}
 {{- with include "kvindex.publicSecret" .root }}
 - secret: {name: {{ . }}, items: [{key: ca.crt, path: ca.crt}]}
 {{- end }}
-{{- with $own.tokenSecretName }}
+{{- with include "kvindex.roleTokenSecret" . }}
 - secret: {name: {{ . }}, items: [{key: token, path: token}]}
 {{- end }}
 {{- with $own.clientCertSecretName }}

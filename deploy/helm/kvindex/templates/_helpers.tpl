@@ -30,6 +30,11 @@ app.kubernetes.io/name: {{ include "kvindex.name" . }}-router
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
+{{- define "kvindex.secretsLabels" -}}
+app.kubernetes.io/name: {{ include "kvindex.name" . }}-secrets
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end -}}
+
 {{- define "kvindex.labels" -}}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
@@ -60,7 +65,7 @@ labels:
   {{- include "kvindex.labels" .root | nindent 2 }}
 {{- end -}}
 
-{{/* The same for the objects of a "role": router or picker. */}}
+{{/* The same for the objects of a "role": router, picker or secrets. */}}
 {{- define "kvindex.roleMetadata" -}}
 name: {{ include "kvindex.fullname" .root }}-{{ .role }}
 namespace: {{ .root.Release.Namespace }}
@@ -106,14 +111,6 @@ labels:
 {{ include "kvindex.fullname" . }}-public-tls
 {{- else -}}
 {{ .Values.tls.public.secretName }}
-{{- end -}}
-{{- end -}}
-
-{{- define "kvindex.peerSecret" -}}
-{{- if and .Values.tls.certManager.enabled .Values.cluster.enabled -}}
-{{ include "kvindex.fullname" . }}-peer-tls
-{{- else -}}
-{{ .Values.tls.peer.secretName }}
 {{- end -}}
 {{- end -}}
 

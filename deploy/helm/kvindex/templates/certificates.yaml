@@ -10,7 +10,7 @@
 {{- $peers := include "kvindex.peersHost" . }}
 # Clients also connect to single nodes by their names.
 {{ include "kvindex.certificate" (dict "root" . "suffix" "-public-tls" "hosts" (concat $hosts (list $nodes (printf "*.%s" $peers))) "usages" (list "server auth")) }}
-{{- if .Values.cluster.enabled }}
+{{- if include "kvindex.usesPeerTls" . }}
 ---
 # Peers connect to addresses and check the first name, which all certificates contain.
 {{ include "kvindex.certificate" (dict "root" . "suffix" "-peer-tls" "hosts" (list $peers (printf "*.%s" $peers)) "usages" (list "server auth" "client auth")) }}

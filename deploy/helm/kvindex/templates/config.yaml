@@ -1,4 +1,6 @@
 {{- include "kvindex.checkValues" . -}}
+{{- include "kvindex.checkSecrets" . -}}
+{{- include "kvindex.checkPeerTls" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:

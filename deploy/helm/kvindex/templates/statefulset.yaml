@@ -1,6 +1,7 @@
 {{- if not (include "kvindex.isNodeInside" .) -}}
 {{- $public := include "kvindex.publicSecret" . -}}
 {{- $peer := include "kvindex.peerSecret" . -}}
+{{- $access := include "kvindex.accessSecret" . -}}
 {{- $fullname := include "kvindex.fullname" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -69,6 +70,7 @@ spec:
             - name: KVINDEX_ADVERTISE
               value: $(POD_NAME).{{ include "kvindex.peersHost" . }}:9590
             {{- end }}
+            {{- with include "kvindex.securityEnv" . }}{{ trim . | nindent 12 }}{{ end }}
             {{- if .Values.tls.certManager.enabled }}
             # For commands in the pod, such as kubectl exec ... -- kvindex workers.
             - name: KVINDEX_SERVER
@@ -138,7 +140,7 @@ spec:
               mountPath: /etc/kvindex/tls/peer
               readOnly: true
             {{- end }}
-            {{- if .Values.access.secretName }}
+            {{- if $access }}
             - name: access
               mountPath: /etc/kvindex/access
               readOnly: true
@@ -173,7 +175,7 @@ spec:
             secretName: {{ $peer }}
             defaultMode: 0440
         {{- end }}
-        {{- with .Values.access.secretName }}
+        {{- with $access }}
         - name: access
           secret:
             secretName: {{ . }}

@@ -1,0 +1,2 @@
+# refused with: access.secretName needs access.tokens = true
+access: {tokens: false, secretName: access}

@@ -1,0 +1,2 @@
+# refused with: set secretsJob.serviceAccountName
+rbac: {create: false}

@@ -1,0 +1,2 @@
+# refused with: router.tokenSecretName needs access.secretName
+router: {enabled: true, replicaCount: 2, tokenSecretName: token}

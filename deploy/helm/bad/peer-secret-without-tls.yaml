@@ -1,0 +1,2 @@
+# refused with: tls.peer.secretName needs tls.peer.enabled = true
+tls: {peer: {enabled: false, secretName: peers}}
