@@ -12,6 +12,10 @@ services:
       --listen 0.0.0.0:8080 --admin-listen [::]:8081 --node-listen [::]:9590
     # Clients, the router's metrics, and the status page. The router does not authenticate clients.
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:8081:8081", "127.0.0.1:9590:9590"]
+    environment:
+      # For the status page: calls from the host do not come from the container's loopback. They need no token, so
+      # publish port 9590 only on 127.0.0.1.
+      KVINDEX_ACCESS_REMOTE_QUERIES: "true"
     # An engine on this machine is host.docker.internal:8000.
     extra_hosts: ["host.docker.internal:host-gateway"]
     restart: unless-stopped

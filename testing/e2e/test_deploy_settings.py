@@ -15,6 +15,7 @@ from rig.node import Node, start_cluster
 from rig.processes import ports, until
 
 DEPLOY = ROOT / "deploy"
+DEFAULT_NODE = "127.0.0.1:9590"
 # Settings that the chart derives from other values, so they cannot be set under `config`.
 DERIVED_KEYS = {
     *("server.listen", "server.advertise", "server.data_dir", "server.metrics_listen"),
@@ -23,6 +24,7 @@ DERIVED_KEYS = {
         "cluster.advertise",
         "cluster.peers",
         "cluster.size",
+        "cluster.allow_plaintext",
         "access.file",
     ),
     *("tls.cert", "tls.key", "tls.client_ca", "tls.client_auth"),
@@ -34,6 +36,7 @@ OTHER_VARIABLES = {
     "KVINDEX_SERVER",
     "KVINDEX_CA",
     "KVINDEX_SERVER_NAME",
+    "KVINDEX_TOKEN_FILE",
 }
 
 
@@ -95,12 +98,7 @@ def test_chart_knows_which_settings_need_no_restart(keys):
 @pytest.mark.parametrize("example", chart.examples())
 def test_node_accepts_the_charts_settings(example, folder):
     (folder / "kvindex.toml").write_text(chart.node_config(example))
-    pod = chart.node_pod(example)
-    given = [item for item in pod["containers"][0]["env"] if item["name"] != "POD_NAME"]
-    variables = {
-        item["name"]: item["value"].replace("$(POD_NAME)", "kvindex-0")
-        for item in given
-    }
+    variables = chart.node_variables(example)
     assert_accepted(variables | {"KVINDEX_CONFIG": folder / "kvindex.toml"})
 
 
@@ -194,9 +192,7 @@ def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
         lambda: all(map(matches, nodes)),
     )
     nodes[1].command("cluster", "status")
-    in_pod = env | {
-        "KVINDEX_CLUSTER_ADVERTISE": f"kvindex-0.kvindex-peers.{chart.NAMESPACE}.svc:9591"
-    }
+    in_pod = env | chart.node_variables("infernex")
     assert (
         "engine-1"
         in processes.run(
@@ -211,11 +207,42 @@ def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
     )
 
 
-def test_nodes_accept_the_settings_of_the_compose_file():
-    for service in yaml.safe_load((DEPLOY / "compose/compose.yaml").read_text())[
-        "services"
-    ].values():
-        assert_accepted(service.get("environment", {}))
+def compose_services(name):
+    return yaml.safe_load((DEPLOY / "compose" / name).read_text())["services"]
+
+
+def status_for_another_machine(address, path):
+    """A node treats a forwarded request like one from another machine."""
+    return web.send(address, path, headers={"x-forwarded-for": "192.0.2.1"}).status
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", "router.yaml"])
+def test_compose_files_have_valid_settings_and_publish_ports_only_on_loopback(name):
+    for service in compose_services(name).values():
+        assert_accepted(service["environment"])
+        assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+
+
+def test_node_of_the_compose_file_starts_and_answers_the_host(own_network, folder):
+    alone = {
+        "KVINDEX_DATA_DIR": folder / "data",
+        "KVINDEX_CLUSTER_ADVERTISE": "localhost:9591",
+        "KVINDEX_CLUSTER_PEERS": "localhost:9591",
+        "KVINDEX_CLUSTER_SIZE": 1,
+    }
+    env = compose_services("compose.yaml")["node-1"]["environment"] | alone
+    node = processes.start("node", KVINDEX, "serve", env=env)
+    until("the node is ready", lambda: web.call(DEFAULT_NODE, "/readyz"), process=node)
+    assert status_for_another_machine(DEFAULT_NODE, "/v1/workers") == 200
+
+
+@pytest.mark.parametrize(("key", "status"), [("", 403), ("remote_queries", 200)])
+def test_units_node_answers_other_machines_only_after_a_setting(key, status, folder):
+    config = (DEPLOY / "systemd/kvindex.toml").read_text()
+    config = config.replace(f"# {key} =", f"{key} =")
+    node = Node("--data-dir", folder / "data", config=config)
+    assert status_for_another_machine(node.address, "/v1/workers") == status
+    assert status_for_another_machine(node.address, "/metrics") == 200
 
 
 @pytest.mark.needs(tools.SYSTEMD)
@@ -263,7 +290,11 @@ def router_arguments_of_compose_file():
     "arguments", [router_arguments_of_unit, router_arguments_of_compose_file]
 )
 def test_router_runs_on_the_documented_ports(arguments, own_network):
-    router = processes.start("router", KVINDEX, *arguments())
+    is_container = arguments is router_arguments_of_compose_file
+    env = (
+        compose_services("router.yaml")["router"]["environment"] if is_container else {}
+    )
+    router = processes.start("router", KVINDEX, *arguments(), env=env)
     until(
         "the router waits for its engines",
         lambda: "Waiting for 10.0.0.7:8000, 10.0.0.8:8000" in router.log.read_text(),
@@ -271,6 +302,9 @@ def test_router_runs_on_the_documented_ports(arguments, own_network):
     )
     assert web.send("127.0.0.1:8080", "/readyz").status == 503
     assert "kvindex_router_" in web.call("127.0.0.1:8081", "/metrics")
+    # For a container, its host is another machine.
+    status = status_for_another_machine(DEFAULT_NODE, "/v1/workers")
+    assert status == (200 if is_container else 403)
     # The health check of the compose file.
     processes.run(KVINDEX, "workers")
     router.terminate()
