@@ -10,6 +10,7 @@ from html.parser import HTMLParser
 from urllib.parse import unquote, urlsplit
 
 import pytest
+import yaml
 
 from rig import KVINDEX, ROOT, pages, processes, reference, tools
 from rig.certificates import OPENSSL
@@ -193,6 +194,8 @@ def test_pages_name_only_existing_settings_and_metrics():
     )
     known += "".join(f"`{it}`" for it in re.findall(r'Name: +"(\w+)"', plugin))
     known += "".join(f"`tls.{it}`" for it in re.findall(r'json:"(\w+)"', plugin))
+    values = yaml.safe_load((ROOT / "deploy/helm/kvindex/values.yaml").read_text())
+    known += "".join(f"`access.{it}`" for it in values["access"])
     name = r"`(?:(?:server|limits|cluster|ingest|discovery|compat|access|tls)\.|kvindex_)\w*[a-z0-9](?=[` {])"
     for page in [*PAGES, "../README.md", "../SECURITY.md", "../deploy/README.md"]:
         assert [

@@ -10,6 +10,7 @@ import secrets
 from collections import Counter
 
 import pytest
+import yaml
 
 from rig import ROOT, certificates, llm_d, pages, processes, release, tools, web
 from rig.background import repeating
@@ -153,7 +154,10 @@ class Site:
         small = f"--set-json 'resources={json.dumps(SMALL)}'"
         self.shell(install.replace("--wait", f"--wait {small}"))
         (values,) = blocks("4. Switch the picker", "yaml")
-        (self.folder / "kvindex-plugin.yaml").write_text(self.fill_in(values))
+        values = yaml.safe_load(self.fill_in(values))
+        for key in "volumes", "volumeMounts":
+            values["router"]["epp"][key] += LLM_D_VALUES["router"]["epp"][key]
+        (self.folder / "kvindex-plugin.yaml").write_text(yaml.safe_dump(values))
         switch, pods = blocks("4. Switch the picker", "sh")[-2:]
         self.replace_pods(switch, f"deployment/{RELEASE}-epp", PICKERS)
         assert self.shell(pods).count(" 1/1 ") == 2
