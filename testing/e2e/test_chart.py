@@ -3,6 +3,7 @@
 import functools
 import json
 import re
+import shlex
 import shutil
 import textwrap
 
@@ -304,6 +305,14 @@ def test_only_the_example_for_infernex_is_open(example):
     if of_kind(example, "StatefulSet"):
         assert ("/etc/kvindex/access/" in settings) == (example != "infernex")
         assert ("peer_cert" in settings) == (example != "edge")
+
+
+def test_the_guide_that_replaces_infernexs_router_switches_tokens_on():
+    step = pages.section("docs/use/replace-infernex.md", "Replace the router too")
+    [command] = pages.code_blocks(step, "sh")
+    flags = shlex.split(command.replace("\\\n", "").partition("infernex.yaml")[2])
+    rendered = chart.template(*chart.examples()["infernex"], *flags).stdout
+    assert "KVINDEX_ACCESS_FILE" in rendered and "--token-file" in rendered
 
 
 def test_routers_and_pickers_get_only_the_client_token():

@@ -82,9 +82,9 @@ spec:
     metadata:
       {{- /* A mesh's sidecar would keep the Job from ending. */}}
       labels:
-        {{- merge (dict "sidecar.istio.io/inject" "false") $metadata.labels .Values.podLabels | toYaml | nindent 8 }}
+        {{- merge (dict "sidecar.istio.io/inject" "false") $metadata.labels (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
-        {{- merge (dict "linkerd.io/inject" "disabled") .Values.podAnnotations | toYaml | nindent 8 }}
+        {{- merge (dict "linkerd.io/inject" "disabled") (.Values.podAnnotations | default dict) | toYaml | nindent 8 }}
     spec:
       # Each failed attempt leaves a pod, whose log has the cause.
       restartPolicy: Never
