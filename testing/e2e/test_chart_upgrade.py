@@ -18,7 +18,9 @@ from rig.chart import CHART, HELM, NAMESPACE
 from rig.kubernetes import PATIENCE, Kubernetes, has_condition
 from rig.processes import ports, until
 
-pytestmark = pytest.mark.needs(tools.KUBERNETES, tools.SHELL, *release.TOOLS)
+pytestmark = pytest.mark.needs(
+    tools.KUBERNETES, tools.SHELL, tools.RELEASED, *release.TOOLS
+)
 
 GUIDE = pages.section("docs/operate/kubernetes.md", "TLS and tokens")
 TIMEOUT = f"--timeout={PATIENCE}s"
