@@ -88,11 +88,9 @@ impl Config {
                 origin: "file".into(),
             });
         }
-        let missing = |these: &[WorkerDefinition], those: &[WorkerDefinition]| {
-            these
-                .iter()
-                .filter(|worker| !those.contains(worker))
-                .count()
+        let is_changed = |worker: &&WorkerDefinition| {
+            let states_cleared = |config: &Self| config.stated_clear_policies.includes(worker);
+            !self.workers.contains(worker) || states_cleared(self) != states_cleared(new)
         };
         let is_listed = |worker: &&WorkerDefinition| {
             new.workers
@@ -102,7 +100,7 @@ impl Config {
         ConfigChanges {
             applied,
             needs_restart,
-            workers_changed: missing(&new.workers, &self.workers),
+            workers_changed: new.workers.iter().filter(is_changed).count(),
             workers_removed: self
                 .workers
                 .iter()
@@ -119,6 +117,8 @@ impl Config {
         self.log.filter.clone_from(&new.log.filter);
         self.drain = new.drain;
         self.workers.clone_from(&new.workers);
+        self.stated_clear_policies
+            .clone_from(&new.stated_clear_policies);
         let family = self.discovery.family; // also used by sockets, which are opened at the start
         self.discovery = DiscoveryConfig {
             family,

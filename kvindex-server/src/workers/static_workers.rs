@@ -120,10 +120,24 @@ impl StaticWorkers {
         }
     }
 
+    /// Returns the workers of the current configuration.
+    fn read_list(&mut self) -> Vec<WorkerDefinition> {
+        let config = self.config.borrow_and_update();
+        let mut workers = config.workers.clone();
+        for worker in &mut workers {
+            if !config.stated_clear_policies.includes(worker)
+                && let Some(registered) = self.reconciler.known_worker(&worker.spec.id)
+            {
+                worker.keep_stored_clear_policy(&registered);
+            }
+        }
+        workers
+    }
+
     /// Plans the changes for a new list. All listed workers are registered again: this has no
     /// effect on registered ones, and restores those that were unregistered by hand.
     fn reload_list(&mut self) {
-        let workers = self.config.borrow_and_update().workers.clone();
+        let workers = self.read_list();
         if self.listed.as_ref() == Some(&workers) {
             return;
         }

@@ -400,6 +400,17 @@ impl WorkerDefinition {
             .collect()
     }
 
+    /// Keeps `cleared = "device"` of the `registered` worker. Call it for a definition whose file or
+    /// pod does not state `cleared`.
+    ///
+    /// Programs before version 1 stored that value as their default, and registering another one
+    /// would drop the worker's blocks.
+    pub fn keep_stored_clear_policy(&mut self, registered: &Self) {
+        if registered.spec.cleared == ClearPolicy::Device {
+            self.spec.cleared = ClearPolicy::Device;
+        }
+    }
+
     /// Returns true if blocks stored under this definition stay valid under `other`.
     #[must_use]
     pub fn keeps_blocks_under(&self, other: &Self) -> bool {
