@@ -1,7 +1,7 @@
 //! `kvindex secrets`: creates the tokens and the peers' certificate of a Kubernetes installation.
 //!
-//! The chart runs this in a Job, so that no rendered file contains a secret. An existing Secret is
-//! never replaced, so the Job can run again at each upgrade, and after an interrupted run.
+//! The chart runs this in a Job, so that no rendered file contains a secret. Existing tokens and
+//! certificates are never replaced, so the Job can run again at each upgrade, and after an interrupted run.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -20,6 +20,9 @@ use crate::token::TokenEntry;
 
 const TOKEN_KEY: &str = "token";
 const ACCESS_KEY: &str = "access.toml";
+/// The names of the two tokens in the access file.
+const CLIENT: &str = "client";
+const ADMIN: &str = "admin";
 /// The chart's names for the peer port, and for the volume with the peers' certificate.
 const PEER_PORT: &str = "peers";
 const PEER_VOLUME: &str = "peer-tls";
@@ -34,7 +37,7 @@ pub(crate) struct SecretsArgs {
     /// Secret for routers, whose key `token` may query and schedule
     #[arg(long, value_name = "NAME", requires = "admin_secret")]
     client_secret: Option<String>,
-    /// Secret for the nodes, with a `token` that has all rights, and their `access.toml`
+    /// Secret for the nodes, with a `token` that has all rights, and their access file
     #[arg(long, value_name = "NAME", requires = "client_secret")]
     admin_secret: Option<String>,
     /// Secret with the certificate by which the nodes recognize each other
@@ -155,16 +158,20 @@ impl Secrets {
         };
         let admin_data = self.keep(admin_secret, "Opaque", with_access_file).await?;
         let admin = token_digest(admin_secret, &admin_data)?;
-        let lists_both = |file: &String| file.contains(&client) && file.contains(&admin);
-        if !admin_data.get(ACCESS_KEY).is_some_and(lists_both) {
-            let changed = [(ACCESS_KEY.to_owned(), access_file(&client, &admin)?)];
+        let stored = admin_data.get(ACCESS_KEY);
+        let current = match stored {
+            Some(file) => with_digests(file, &client, &admin),
+            None => access_file(&client, &admin)?,
+        };
+        if stored != Some(&current) {
+            let changed = [(ACCESS_KEY.to_owned(), current)];
             let updated = self
                 .client
                 .update_secret(admin_secret, changed.into())
                 .await;
             updated.map_err(with_advice)?;
             output::line(&format!(
-                "{admin_secret}: wrote {ACCESS_KEY} for a new token"
+                "{admin_secret}: updated {ACCESS_KEY} for a new token"
             ))?;
         }
         Ok(())
@@ -188,10 +195,25 @@ fn token_digest(name: &str, data: &SecretData) -> anyhow::Result<String> {
 }
 
 fn access_file(client_sha256: &str, admin_sha256: &str) -> anyhow::Result<String> {
-    let client = TokenEntry::for_all_tenants("client", &["read", "schedule"]);
-    let admin = TokenEntry::for_all_tenants("admin", &["read", "admin", "publish", "metrics"]);
+    let client = TokenEntry::for_all_tenants(CLIENT, &["read", "schedule"]);
+    let admin = TokenEntry::for_all_tenants(ADMIN, &["read", "admin", "publish", "metrics"]);
     let entries = [client.to_toml(client_sha256)?, admin.to_toml(admin_sha256)?];
     Ok(entries.join("\n"))
+}
+
+/// Returns an access file with these digests in the two entries that [`access_file`] has written.
+/// Keeps what the operator has added or removed.
+fn with_digests(file: &str, client_sha256: &str, admin_sha256: &str) -> String {
+    let mut file = file.to_owned();
+    for (name, digest) in [(CLIENT, client_sha256), (ADMIN, admin_sha256)] {
+        let start_of_entry = format!("name = \"{name}\"\nsha256 = \"");
+        if let Some((before, rest)) = file.split_once(&start_of_entry)
+            && let Some((_, after)) = rest.split_once('"')
+        {
+            file = format!("{before}{start_of_entry}{digest}\"{after}");
+        }
+    }
+    file
 }
 
 /// Returns a certificate for `host` with its CA. The CA's key is discarded, so that it can sign no
@@ -250,6 +272,22 @@ mod tests {
         });
         let thousand_years = Duration::from_secs(1000 * 366 * 24 * 3600);
         assert!(validity.unwrap().end > SystemTime::now() + thousand_years);
+    }
+
+    #[test]
+    fn new_token_changes_only_its_digest_in_the_access_file() {
+        let [old, new, admin, own] = ["old", "new", "admin", "own"].map(token_sha256);
+        let added = TokenEntry::for_all_tenants("own", &["read"])
+            .to_toml(&own)
+            .unwrap();
+        let stored = access_file(&old, &admin).unwrap() + &added;
+        let expected = access_file(&new, &admin).unwrap() + &added;
+        assert_eq!(with_digests(&stored, &new, &admin), expected);
+        assert_eq!(
+            with_digests(&added, &new, &admin),
+            added,
+            "revoked tokens stay out"
+        );
     }
 
     #[test]
