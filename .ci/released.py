@@ -65,7 +65,9 @@ def unannounced_breaks() -> Iterator[str]:
     """Yields a message for each line that has left a listing, unless an upgrade step names its item."""
     changelog = (ROOT / "CHANGELOG.md").read_text()
     sections = re.findall(r"^#+ Upgrading\n(.*?)(?=^#|\Z)", changelog, re.M | re.S)
-    named = set(re.findall(r"`([^`]+)`", "".join(sections)))
+    # A step begins in bold with what breaks. The rest of it names replacements.
+    leads = re.findall(r"^- \*\*(.*?)\*\*", "".join(sections), re.M)
+    named = set(re.findall(r"`([^`]+)`", "".join(leads)))
     for listing in git("ls-tree", "--name-only", RELEASED, f"{LISTINGS}/").splitlines():
         file = ROOT / listing
         lines = set(file.read_text().splitlines() if file.exists() else [])
@@ -74,8 +76,8 @@ def unannounced_breaks() -> Iterator[str]:
             name = item_name(line, items)
             if line not in lines and not line.startswith("#") and name not in named:
                 yield (
-                    f"{listing} has lost the line `{line}`. Keep the item, or add a step that names `{name}` to the "
-                    'section "Upgrading" of CHANGELOG.md.'
+                    f"{listing} has lost the line `{line}`. Keep the item, or add a step to the section "
+                    f'"Upgrading" of CHANGELOG.md that begins like: - **`{name}` is gone.**'
                 )
 
 

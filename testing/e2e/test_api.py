@@ -8,7 +8,7 @@ import pytest
 from rig import ROOT, processes, reference, tools
 
 PROTO = ROOT / "proto"
-# The protocol that clients rely on. `--write` replaces it; after the first release, do that only for additions.
+# The protocol that clients rely on. `--write` adds to it, and refuses a breaking change.
 BASELINE = PROTO / "baseline.binpb"
 
 
@@ -28,9 +28,9 @@ def test_protocol_passes_lint():
 
 @pytest.mark.needs(tools.BUF)
 def test_protocol_breaks_no_client(write):
+    buf("breaking", PROTO, "--against", BASELINE)
     if write:
         buf("build", PROTO, "--exclude-source-info", "--output", BASELINE)
-    buf("breaking", PROTO, "--against", BASELINE)
 
 
 @pytest.mark.needs(tools.BUF)
