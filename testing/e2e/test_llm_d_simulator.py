@@ -39,9 +39,8 @@ class Simulator:
         wait_until_healthy(self.address, process)
 
     def register(self, node):
-        node.command(
-            "register", self.address, "--endpoint", f"tcp://*:{self.event_port}"
-        )
+        endpoint = f"bind+tcp://127.0.0.1:{self.event_port}"
+        node.command("register", self.address, "--endpoint", endpoint)
 
         def is_connected():
             (stream,) = node.workers()[0]["streams"]

@@ -420,7 +420,8 @@ fn partial_streams(workers: &[v1::Worker]) -> Option<Finding> {
 
 /// Returns the remedy for a stream whose `endpoint` the node has never reached.
 fn connection_remedy(worker: &v1::Worker, endpoint: &str) -> String {
-    const SIMULATOR: &str = "llm-d's simulator only connects, so register tcp://*:PORT for it";
+    const SIMULATOR: &str =
+        "llm-d's simulator only connects, so register bind+tcp://NODE_IP:PORT for it";
     let events = EventAdvice::for_fixed_ports(endpoint.trim_start_matches("tcp://"));
     let kind = engine_flags::engine_kind(worker.engine());
     let mut advice = EngineFlag::KvEvents.advice(kind, events);

@@ -155,7 +155,7 @@ fn missing_event_source(
     if reported.imitates_vllm() && reported.events.is_none() {
         let message = "the server has vLLM's API, but reports neither a version nor where it publishes KV events";
         let remedy = "give the endpoint with `kvindex register HOST:PORT --replace --endpoint ENDPOINT`. \
-                      llm-d's simulator connects to one node, which must bind it, so its endpoint is tcp://*:PORT";
+                      llm-d's simulator connects to one node, which must bind it, so its endpoint is bind+tcp://NODE_IP:PORT";
         return Some(EngineProblem::warning(message, remedy));
     }
     let gain = EngineFlag::KvEvents.gain();
