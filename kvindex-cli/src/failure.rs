@@ -147,7 +147,7 @@ fn next_step(code: Code) -> &'static str {
             "\nset a token with --token-file or KVINDEX_TOKEN; `kvindex token new` creates one"
         }
         Code::PermissionDenied => {
-            "\nuse a token with this right for this tenant; `kvindex token new` creates one"
+            "\n`kvindex token new` creates a token, and its entry for the node's access file"
         }
         Code::ResourceExhausted => {
             "\nsend a smaller request or retry later; `kvindex config show` lists the node's settings"
