@@ -65,6 +65,9 @@ pub(crate) struct EngineFlags {
     /// mode. `None` for SGLang, which always reports them, or if the engine may receive flags that
     /// the command line does not show.
     pub(crate) transfer: Option<Box<TransferSettings>>,
+    /// The settings of the weights that the command line spells out. They decide an engine's pairs,
+    /// also if further flags may be hidden.
+    pub(crate) written_weights: KvIdentity,
     /// The algorithm and the seed of vLLM's block hashes, as far as the pod sets them.
     pub(crate) hash_settings: KvIdentity,
     /// The container's image, and the volume that has the model's files. They come from the pod's
@@ -185,6 +188,7 @@ impl EngineFlags {
             ranks,
             stage: line.stage(),
             transfer,
+            written_weights: line.written_weights(),
             hash_settings,
             origin: KvIdentity::default(),
             notes,
@@ -382,6 +386,26 @@ impl FlagList {
         settings
     }
 
+    /// Returns the settings of the weights that have a readable value. Assumes no default.
+    fn written_weights(&self) -> KvIdentity {
+        let mut weights = KvIdentity::default();
+        if self.is_sglang() {
+            return weights;
+        }
+        for (property, flags) in WEIGHT_FLAGS {
+            // The overrides combine several flags, so they are known only if none can be hidden.
+            // Pulls require them for that reason.
+            if property != KvProperty::ModelOverrides
+                && let Some(value) = self.value(flags)
+                && value != "auto"
+                && !value.contains(UNKNOWN)
+            {
+                weights.set(property, value);
+            }
+        }
+        weights
+    }
+
     fn vllm_transfer(&self, variables: &mut Variables) -> TransferSettings {
         let mut settings = TransferSettings::default();
         for (property, flags) in WEIGHT_FLAGS {
@@ -391,13 +415,9 @@ impl FlagList {
                 [[_, value]] if property != KvProperty::ModelOverrides => value.clone(),
                 several => several.concat().join(" "),
             };
-            if value.contains(UNKNOWN) {
-                // The value is unknown. Discard the properties read so far, so that the engine
-                // takes part in KV pulls only if the operator labels its weights.
-                settings.identity = KvIdentity::default();
-                break;
+            if !value.contains(UNKNOWN) {
+                settings.identity.set(property, &value);
             }
-            settings.identity.set(property, &value);
         }
         let config = match self.flag_value_pairs(&[TRANSFER_FLAG]).as_slice() {
             // `--kv-offloading-size` makes vLLM choose a connector itself.

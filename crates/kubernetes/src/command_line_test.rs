@@ -258,7 +258,7 @@ fn index_in_a_group_stands_in_for_what_a_script_hides() {
 }
 
 #[test]
-fn weights_are_known_only_if_no_flag_can_be_hidden() {
+fn defaults_are_assumed_only_if_no_flag_can_be_hidden() {
     let revision = |flags: &str| {
         let settings = script(&format!("vllm serve m {flags}")).transfer?;
         let known = settings.identity.get(KvProperty::Revision);

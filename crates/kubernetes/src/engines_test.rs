@@ -813,3 +813,30 @@ fn hash_settings_are_known_with_and_without_transfers() {
         }
     }
 }
+
+/// Returns the worker of a prefill pod that runs this script.
+fn prefill_worker(script: &str) -> WorkerDefinition {
+    let command = vec!["bash".into(), "-c".into(), script.to_owned()];
+    let mut pod = pod("p", "10.0.0.1");
+    pod.containers[0].flags = EngineFlags::parse(command, Variables::default(), None);
+    pod.labels
+        .insert("openfuyao.com/pdRole".into(), "prefill".into());
+    let evaluation = found(vec![pod]);
+    only(&evaluation).clone()
+}
+
+#[test]
+fn written_revision_counts_beside_flags_that_cannot_be_read() {
+    use kvindex_engines::workers::KvProperty;
+    for flags in [
+        "--tensor-parallel-size $TP",
+        "--config /c.yaml",
+        "--enable-prefix-caching $MORE",
+        "--hf-config-path /configs/$NAME",
+    ] {
+        let worker = prefill_worker(&format!("vllm serve m --revision old {flags}"));
+        let property = |property| worker.transfer.property(property);
+        assert_eq!(property(KvProperty::Revision), Some("old"), "{flags}");
+        assert_eq!(property(KvProperty::ModelOverrides), None, "{flags}");
+    }
+}

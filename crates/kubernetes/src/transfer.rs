@@ -71,7 +71,8 @@ pub(super) fn state_labels(
 
 /// Returns the transfer settings from the command line of `server`. If its engine takes no part in
 /// transfers, or the command line does not show them, returns only the hash settings. A prefill or
-/// decode engine also has the origin of its files, which decides its pairs.
+/// decode engine also has the written settings of its weights and the origin of its files, which
+/// decide its pairs.
 pub(super) fn from_command_line(
     server: &EnginePod<'_>,
     worker: &WorkerDefinition,
@@ -92,6 +93,9 @@ pub(super) fn from_command_line(
     settings.identity.merge(hash_settings);
     if let Some(flags) = server.flags() {
         settings.identity.merge(flags.origin.clone());
+        if worker.is_part_of_pair() {
+            settings.identity.merge(flags.written_weights.clone());
+        }
     }
     Some(Box::new(settings))
 }

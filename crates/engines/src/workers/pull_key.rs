@@ -23,14 +23,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{KvProperty, WorkerDefinition};
 
 /// The properties that must be known, unless the operator has stated with a label that the engines
-/// are equal.
-const REQUIRED: [KvProperty; 6] = [
+/// are equal. A pod shows `ModelOverrides` only if its command line can hide no flag.
+const REQUIRED: [KvProperty; 7] = [
     KvProperty::ModelPath,
     KvProperty::Revision,
     KvProperty::DataType,
     KvProperty::Quantization,
     KvProperty::KvCacheType,
     KvProperty::BlockSize,
+    KvProperty::ModelOverrides,
 ];
 
 /// The number of hexadecimal digits of a Git commit. A shorter word could be a branch or a tag.

@@ -351,3 +351,21 @@ fn pair_has_a_fault_only_if_it_is_known_not_to_work() {
         assert!(message.contains(text), "{message}");
     }
 }
+
+#[test]
+fn command_line_that_may_hide_flags_allows_no_pulls() {
+    let mut written = TransferSettings::default();
+    for property in [
+        KvProperty::Revision,
+        KvProperty::DataType,
+        KvProperty::Quantization,
+        KvProperty::KvCacheType,
+        KvProperty::BlockSize,
+    ] {
+        written.identity.set(property, COMMIT);
+    }
+    let mut worker = worker(&json!({"peer_port": 5710}), partial_account());
+    worker.transfer.from_pod = Some(Box::new(written));
+    let unknown = NoPulls::UnknownIdentity(KvProperty::ModelOverrides);
+    assert_eq!(worker.pull_key(), Err(unknown));
+}
