@@ -188,7 +188,7 @@ impl EngineFlags {
             ranks,
             stage: line.stage(),
             transfer,
-            written_weights: line.written_weights(),
+            written_weights: line.written_weights(&mut variables),
             hash_settings,
             origin: KvIdentity::default(),
             notes,
@@ -387,15 +387,21 @@ impl FlagList {
     }
 
     /// Returns the settings of the weights that have a readable value. Assumes no default.
-    fn written_weights(&self) -> KvIdentity {
+    fn written_weights(&self, variables: &mut Variables) -> KvIdentity {
         let mut weights = KvIdentity::default();
-        if self.is_sglang() {
-            return weights;
+        if let Some(path) = self.path_as_reported(variables) {
+            weights.set(KvProperty::ModelPath, path);
         }
         for (property, flags) in WEIGHT_FLAGS {
-            // The overrides combine several flags, so they are known only if none can be hidden.
-            // Pulls require them for that reason.
-            if property != KvProperty::ModelOverrides
+            let is_comparable = match property {
+                KvProperty::Revision => true,
+                // The overrides combine several flags, so they are known only if none can be
+                // hidden. Pulls require them for that reason.
+                KvProperty::ModelOverrides => false,
+                // SGLang reports the values that it has resolved, which may differ from its flags.
+                _ => !self.is_sglang(),
+            };
+            if is_comparable
                 && let Some(value) = self.value(flags)
                 && value != "auto"
                 && !value.contains(UNKNOWN)
@@ -404,6 +410,31 @@ impl FlagList {
             }
         }
         weights
+    }
+
+    /// Returns the model's path if the engine will report it in the same spelling. This is stricter
+    /// than [`Self::model_path`], because a wrong guess would separate equal engines.
+    fn path_as_reported(&self, variables: &mut Variables) -> Option<&str> {
+        // A script may pass another path to the engine.
+        let has_program = !self.0.first()?.starts_with('-');
+        if has_program && self.launch() == Launch::Unknown {
+            return None;
+        }
+        let path = match self.0.as_slice() {
+            [_, serve, path, ..] if serve == "serve" && !path.starts_with('-') => path.as_str(),
+            _ => self.value(&["--model", "--model-path"])?,
+        };
+        // A shell may expand these characters.
+        if path.contains([UNKNOWN, '~', '*', '?']) {
+            return None;
+        }
+        // For a repository at ModelScope or with GGUF files, SGLang reports its local copy.
+        let is_repository = !path.starts_with('/') && !path.contains("://");
+        // `owner/repo:Q4_K_M` selects a GGUF file too.
+        let is_gguf = path.to_ascii_lowercase().contains("gguf") || path.contains(':');
+        let uses_modelscope = variables.get("SGLANG_USE_MODELSCOPE").is_some();
+        let is_copied = self.is_sglang() && is_repository && (is_gguf || uses_modelscope);
+        (!is_copied).then_some(path)
     }
 
     fn vllm_transfer(&self, variables: &mut Variables) -> TransferSettings {

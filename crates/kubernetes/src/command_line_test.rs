@@ -294,3 +294,27 @@ fn peer_tier_is_read_from_the_transfer_configuration() {
     );
     assert_eq!(script(&text).transfer.unwrap().peer_port, Some(6000));
 }
+
+#[test]
+fn path_is_taken_only_as_the_engine_will_report_it() {
+    for (command, expected) in [
+        ("vllm serve org/m --config /c.yaml", Some("org/m")),
+        ("vllm serve s3://bucket/m", Some("s3://bucket/m")),
+        ("vllm serve --model /m", Some("/m")),
+        ("vllm serve --served-model-name a b --config /c.yaml", None),
+        ("vllm serve /models/$NAME", None),
+        ("/start.sh --model org/m", None),
+        ("sglang serve --model-path org/m", Some("org/m")),
+        ("sglang serve s3://bucket/m", Some("s3://bucket/m")),
+        ("sglang serve --model-path org/m/q4.gguf", None),
+        ("sglang serve --model-path org/m:Q4_K_M", None),
+        ("export SGLANG_USE_MODELSCOPE=1; sglang serve org/m", None),
+        (
+            "export SGLANG_USE_MODELSCOPE=1; sglang serve /m",
+            Some("/m"),
+        ),
+    ] {
+        let weights = script(command).written_weights;
+        assert_eq!(weights.get(KvProperty::ModelPath), expected, "{command}");
+    }
+}

@@ -840,3 +840,18 @@ fn written_revision_counts_beside_flags_that_cannot_be_read() {
         assert_eq!(property(KvProperty::ModelOverrides), None, "{flags}");
     }
 }
+
+#[test]
+fn pods_with_other_weights_conflict_before_their_engines_report() {
+    use kvindex_engines::workers::PairProfile;
+    for command in [
+        "vllm serve --served-model-name m --model org/m-",
+        "sglang serve --served-model-name m --model-path org/m-",
+        "sglang serve --model-path m --revision r",
+    ] {
+        let profile =
+            |version| PairProfile::from_worker(&prefill_worker(&format!("{command}{version}")));
+        assert!(profile(1).conflict(&profile(2)).is_some(), "{command}");
+        assert!(profile(1).conflict(&profile(1)).is_none(), "{command}");
+    }
+}

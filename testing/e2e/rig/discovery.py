@@ -45,7 +45,8 @@ class DiscoveredFleet:
         def count_described():
             transfers = [worker["transfer"] or {} for worker in self.node.workers()]
             return sum(
-                "model_path" in transfer.get("identity", {}) for transfer in transfers
+                "engine_version" in transfer.get("identity", {})
+                for transfer in transfers
             )
 
         until("the node has asked all engines", lambda: count_described() == len(pods))
