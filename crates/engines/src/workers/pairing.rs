@@ -160,6 +160,10 @@ impl PairProfile {
         self.kind == other.kind
     }
 
+    pub(super) fn has_label(&self) -> bool {
+        matches!(self.kind, WeightsKind::Labelled(_))
+    }
+
     /// Returns true if both engines are known to get their files from different places.
     pub(super) fn has_other_origin(&self, other: &Self) -> bool {
         let origins = self.origin().zip(other.origin());

@@ -191,11 +191,14 @@ impl<'a> GroupCheck<'a> {
         })
     }
 
-    /// Returns why two engines without a conflict may have different weights. A fact that is known
-    /// for only one of them is no reason.
+    /// Returns why two engines without a conflict may have different weights. An origin or a
+    /// revision that is known for only one of them is no reason.
     fn doubt(&self, one: usize, other: usize) -> Option<&'static str> {
         if self.profiles[one].has_same_kind(&self.profiles[other]) {
             return None;
+        }
+        if self.profiles[one].has_label() != self.profiles[other].has_label() {
+            return Some("only one of them has a label for its weights");
         }
         if self.profiles[one].has_other_origin(&self.profiles[other]) {
             return Some("their files come from different volumes, downloads or images");

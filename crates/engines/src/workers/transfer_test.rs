@@ -369,3 +369,11 @@ fn command_line_that_may_hide_flags_allows_no_pulls() {
     let unknown = NoPulls::UnknownIdentity(KvProperty::ModelOverrides);
     assert_eq!(worker.pull_key(), Err(unknown));
 }
+
+#[test]
+fn label_on_only_one_engine_of_a_pair_is_a_doubt() {
+    let nixl = || full_account(Connector::Nixl);
+    let doubt = fault(nixl(), nixl(), &json!({"weights": "v2"})).unwrap();
+    assert!(!doubt.is_certain());
+    assert!(doubt.to_string().contains("only one of them has a label"));
+}
