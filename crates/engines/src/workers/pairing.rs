@@ -79,8 +79,8 @@ struct PairSettings {
     /// `None` unless the engine is vLLM or SGLang.
     software: Option<EngineKind>,
     connectors: Vec<Connector>,
-    /// The values of [`COMPARED`]. A property left at the engine's default is `None`, because its
-    /// actual value is unknown.
+    /// The [`normalized`] values of [`COMPARED`]. A property left at the engine's default is
+    /// `None`, because its actual value is unknown.
     values: [Option<String>; COMPARED.len()],
 }
 
@@ -113,12 +113,7 @@ impl PairProfile {
         connectors: Vec<Connector>,
         property: impl Fn(KvProperty) -> Option<&'a str>,
     ) -> Self {
-        let value = |name: KvProperty| {
-            let known = property(name)?;
-            // The operator may choose any word as a label.
-            let is_unset = name != KvProperty::Weights && known == KvIdentity::DEFAULT;
-            (!is_unset).then(|| known.to_owned())
-        };
+        let value = |name: KvProperty| normalized(name, property(name)?).map(str::to_owned);
         let is_folder = property(KvProperty::ModelPath).is_some_and(|path| path.starts_with('/'));
         let origin = match value(KvProperty::ModelFiles) {
             // A folder that is on no volume is part of the image.
@@ -207,6 +202,24 @@ impl PairSettings {
             }
         }
         None
+    }
+}
+
+/// Returns one spelling for all values that mean the same; `None` if the value leaves the choice to
+/// the engine.
+pub(super) fn normalized(property: KvProperty, value: &str) -> Option<&str> {
+    match (property, value) {
+        // The operator may choose any word as a label.
+        (KvProperty::Weights, _) => Some(value),
+        (_, KvIdentity::DEFAULT)
+        | (KvProperty::Revision, "main")
+        | (KvProperty::DataType | KvProperty::KvCacheType, "auto") => None,
+        (KvProperty::ModelPath, _) => Some(value.trim_end_matches('/')),
+        (KvProperty::DataType, "half") => Some("float16"),
+        (KvProperty::DataType, "float") => Some("float32"),
+        (KvProperty::KvCacheType, "bf16") => Some("bfloat16"),
+        (KvProperty::KvCacheType, "fp8") => Some("fp8_e4m3"),
+        _ => Some(value),
     }
 }
 

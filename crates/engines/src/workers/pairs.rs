@@ -6,6 +6,7 @@ use kvindex_core::{DpRank, EngineKind, WorkerId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use super::pairing::normalized;
 use super::{
     Connector, KvProperty, PairConflict, PairMember, PairProfile, Pairing, WorkerDefinition,
     pull_key,
@@ -207,7 +208,9 @@ impl<'a> GroupCheck<'a> {
             let worker = self.workers[position].definition;
             worker.transfer.property(KvProperty::Revision)
         };
-        (revision(one)? != revision(other)?).then_some("only one of them has a --revision")
+        let is_pinned = |revision: &str| normalized(KvProperty::Revision, revision).is_some();
+        let differs = is_pinned(revision(one)?) != is_pinned(revision(other)?);
+        differs.then_some("only one of them pins its --revision")
     }
 }
 

@@ -262,7 +262,7 @@ fn only_an_engine_without_a_partner_is_reported_with_what_it_does() {
 fn doubt_is_reported_only_while_the_engines_are_paired() {
     for (property, cause) in [
         (KvProperty::ModelFiles, "different volumes"),
-        (KvProperty::Revision, "only one of them has a --revision"),
+        (KvProperty::Revision, "only one of them pins its --revision"),
     ] {
         let other = match property {
             KvProperty::Revision => KvIdentity::DEFAULT,
