@@ -139,6 +139,22 @@ impl ModelList {
         self.served.names.first().map(String::as_str)
     }
 
+    /// Returns the folder or repository of the base model. SGLang does not list it.
+    #[must_use]
+    pub fn model_path(&self) -> Option<&str> {
+        if self.served.software == Some(EngineKind::Sglang) {
+            return None;
+        }
+        self.root.as_deref()
+    }
+
+    /// Returns true if the list has this name, for the base model or for an adapter.
+    #[must_use]
+    pub fn has_name(&self, name: &str) -> bool {
+        let mut listed = self.served.names.iter().chain(&self.served.adapters);
+        listed.any(|listed| listed == name)
+    }
+
     /// Returns names and adapters. `base_names` are all names of the base model if they are known
     /// from elsewhere, such as the command line; otherwise empty. They are needed only for an
     /// engine that does not mark its adapters.

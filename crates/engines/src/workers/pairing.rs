@@ -150,6 +150,16 @@ impl PairProfile {
         self.settings.conflict(&other.settings)
     }
 
+    /// Returns true if the engine is known to have loaded its model from another path than `path`.
+    #[must_use]
+    pub fn has_other_path(&self, path: &str) -> bool {
+        // An identity stores a long path as a digest.
+        let mut identity = KvIdentity::default();
+        identity.set(KvProperty::ModelPath, path);
+        let other = Self::new(EngineKind::Other, Vec::new(), |name| identity.get(name));
+        self.conflict(&other).is_some()
+    }
+
     /// Returns true if the two engines are taken to have equal weights, unless they conflict.
     pub(super) fn has_same_kind(&self, other: &Self) -> bool {
         self.kind == other.kind

@@ -185,3 +185,10 @@ fn pods_with_a_volume_each_share_one_class() {
     assert_eq!(pairing.classes.len(), 1);
     assert!(pairing.allows(0, 0));
 }
+
+#[test]
+fn only_a_known_path_can_be_another_one() {
+    assert!(profile("model_path=/v1").has_other_path("/v2"));
+    assert!(!profile("model_path=/v1 revision=a").has_other_path("/v1/"));
+    assert!(!profile("revision=a").has_other_path("/v2"));
+}

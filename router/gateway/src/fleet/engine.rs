@@ -8,7 +8,7 @@ use axum::http::HeaderMap;
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
 use kvindex_engines::workers::{PairProfile, PeerAddress};
-use kvindex_engines::{AskedEngine, EngineAddress, EngineModel, ServedModels};
+use kvindex_engines::{AskedEngine, EngineAddress, EngineModel, ModelList, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::NameOwner;
 use kvindex_scheduler::EngineRole;
@@ -194,6 +194,18 @@ impl Engine {
             owner: NameOwner::Process,
             meter,
         }
+    }
+
+    /// Returns true if `list` lacks a known name of the engine's model, or has another path than
+    /// the one that decides the engine's pairs.
+    pub(super) fn is_contradicted_by(&self, list: &ModelList) -> bool {
+        let mut names = self.model.served.iter().flat_map(|served| &served.names);
+        if names.any(|name| !list.has_name(name)) {
+            return true;
+        }
+        let is_part_of_pair = matches!(self.role, EngineRole::Prefill | EngineRole::Decode);
+        let path = list.model_path();
+        is_part_of_pair && path.is_some_and(|path| self.pair_profile.has_other_path(path))
     }
 
     /// Returns true if the engine must get no new requests, because it is drained or its pod is not

@@ -29,9 +29,20 @@ pub(super) enum Scrape {
     NotListening,
     /// The connection failed for any other reason.
     Unreachable,
+    /// The engine was unreachable, and has returned with another model than the known one.
+    OtherModel,
     Failed,
     /// No answer within [`SCRAPE_TIMEOUT`].
     TimedOut,
+}
+
+impl Scrape {
+    pub(super) fn leaves_unreachable(&self) -> bool {
+        matches!(
+            self,
+            Self::NotListening | Self::Unreachable | Self::OtherModel
+        )
+    }
 }
 
 /// The result of a node's scrape of an engine.
@@ -66,6 +77,8 @@ pub(super) struct Health {
     /// Whether the gateway's own last scrape failed although the engine's host responded.
     has_failed_scrape: bool,
     is_unreachable: bool,
+    /// Whether the engine counts as unreachable only because of [`Scrape::OtherModel`].
+    has_other_model: bool,
 }
 
 impl Health {
@@ -77,6 +90,10 @@ impl Health {
         } else {
             Presence::Up
         }
+    }
+
+    pub(super) fn has_other_model(&self) -> bool {
+        self.has_other_model
     }
 
     /// Returns when the engine's step counters last changed. They also count output that this
@@ -124,7 +141,8 @@ impl Health {
     }
 
     pub(super) fn record_scrape(&mut self, scrape: Scrape, now: Instant) {
-        self.is_unreachable = matches!(scrape, Scrape::NotListening | Scrape::Unreachable);
+        self.is_unreachable = scrape.leaves_unreachable();
+        self.has_other_model = matches!(scrape, Scrape::OtherModel);
         self.has_failed_scrape = matches!(scrape, Scrape::NotListening | Scrape::Failed);
         if let Scrape::Answered(metrics) = scrape {
             self.record_metrics(metrics, now);

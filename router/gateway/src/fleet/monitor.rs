@@ -4,7 +4,7 @@
 
 use kvindex_client::v1;
 use kvindex_engines::{EngineError, EngineMetrics, MetricsError, RankLoad};
-use kvindex_resilience::TICK;
+use kvindex_resilience::{Presence, TICK};
 use kvindex_scheduler::EngineScrape;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::time::{sleep_until, timeout};
 
 use super::closed_port::is_closed_port;
 use super::health::{NodeScrape, SCRAPE_TIMEOUT, Scrape, ScrapeUse};
-use super::{Engine, Fleet};
+use super::{CHECK_TIMEOUT, Engine, Fleet};
 
 impl Fleet {
     /// Checks once per `TICK` whether each engine needs a scrape, and advances the local scheduler
@@ -92,7 +92,7 @@ impl Fleet {
             return;
         };
         let asked = engine.next_reading().await;
-        let scrape = match self.reader.metrics(asked, SCRAPE_TIMEOUT).await {
+        let mut scrape = match self.reader.metrics(asked, SCRAPE_TIMEOUT).await {
             Ok((status, mut metrics))
                 if !status.is_server_error() || EngineMetrics::are_off(status) =>
             {
@@ -107,12 +107,31 @@ impl Fleet {
             Err(MetricsError::Timeout(_)) => Scrape::TimedOut,
             Ok(_) | Err(_) => Scrape::Failed,
         };
+        let presence = engine.state.health.lock().presence();
+        let has_returned = presence == Presence::Unreachable && !scrape.leaves_unreachable();
+        if has_returned && self.lists_other_model(engine).await {
+            if !engine.state.has_other_model() {
+                tracing::info!(
+                    engine = %engine.address.authority,
+                    "engine has returned with another model; it gets no requests until a node reports that model"
+                );
+            }
+            scrape = Scrape::OtherModel;
+        }
         engine
             .state
             .health
             .lock()
             .record_scrape(scrape, Instant::now());
         self.supervisor.update_presence(&engine.state);
+    }
+
+    /// Returns true if the engine's model list contradicts what the nodes have reported. A list
+    /// that cannot be read contradicts nothing.
+    async fn lists_other_model(&self, engine: &Engine) -> bool {
+        let asked = engine.next_reading().await;
+        let answer = timeout(CHECK_TIMEOUT, self.reader.list_models(asked)).await;
+        answer.is_ok_and(|list| list.is_ok_and(|list| engine.is_contradicted_by(&list)))
     }
 }
 

@@ -187,6 +187,11 @@ impl LiveState {
         breaker.map_or(Condition::Ready, |breaker| breaker.condition)
     }
 
+    /// Returns true if the engine has restarted with another model, which no node has reported yet.
+    pub(crate) fn has_other_model(&self) -> bool {
+        self.health.lock().has_other_model()
+    }
+
     pub(crate) fn key(&self) -> Option<EngineKey> {
         self.breaker.lock().map(|breaker| breaker.key)
     }

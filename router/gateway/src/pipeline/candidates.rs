@@ -126,7 +126,13 @@ impl EligibleEngines {
             // A stored response exists on only one engine, so that engine serves it even while
             // withdrawn.
             let is_owner = owner == Some(&engine.address.authority);
-            if condition == Condition::Asleep || engine.is_withdrawn() && !is_owner {
+            // The breakers keep unreachable engines as a last resort, which this one must not be.
+            let has_other_model =
+                condition == Condition::Unreachable && engine.state.has_other_model();
+            if condition == Condition::Asleep
+                || has_other_model
+                || engine.is_withdrawn() && !is_owner
+            {
                 left_out.push(numbered);
                 continue;
             }
@@ -144,8 +150,8 @@ impl EligibleEngines {
             }
         }
         if !is_any_awake {
-            let message =
-                "all engines for this request are drained or asleep, or their pods are not ready";
+            let message = "all engines for this request are drained or asleep, or their pods are not ready, \
+                or they have restarted with another model";
             return Err(Refusal::no_endpoints(message));
         }
         let left_out = collect_ranks(left_out);

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use kvindex_client::v1;
 use kvindex_engines::{MAX_MODEL_BYTES, UnlistedNames};
-use kvindex_testkit::engine::{Json, OTHER_PATHS};
+use kvindex_testkit::engine::{Json, OTHER_PATHS, StatusCode};
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 
@@ -122,6 +122,37 @@ async fn option_lets_a_single_model_answer_to_any_name() {
         };
         let rig = rig_with_owners(front, options, &["sglang"]).await;
         assert_eq!(status_for(&rig, "big").await, 200, "{front:?}");
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_returns_with_another_model_stays_out_unless_its_list_is_unreadable() {
+    let run = async |front| {
+        let mut rig = rig_with_owners(front, gateway_options(), &["sglang"]).await;
+        // Without a node, the front keeps the old names.
+        rig.index.take().unwrap().stop().await;
+        let worker = &rig.engines[0];
+        let engine = rig.fleet.all().remove(0);
+        let with_further_name = json!({"data": [{"id": "m"}, {"id": "alias"}, {"id": "new"}]});
+        for status in [StatusCode::OK, StatusCode::UNAUTHORIZED] {
+            let other = json!({"data": [{"id": "other", "owned_by": "sglang"}]});
+            worker.engine.answer("/v1/models", Json(other));
+            wait::until("the front has read the other list", async || {
+                rig.fleet.supervisor.record_unreachable(&engine.state);
+                engine.state.has_other_model()
+            })
+            .await;
+            assert_eq!(status_for(&rig, "m").await, 503, "{front:?}");
+
+            let answer = (status, Json(with_further_name.clone()));
+            worker.engine.answer("/v1/models", answer);
+            wait::until("the engine is readmitted", async || {
+                rig.condition(worker) != "unreachable"
+            })
+            .await;
+            assert_eq!(status_for(&rig, "m").await, 200, "{front:?}");
+        }
     };
     join_all(FRONTS.map(run)).await;
 }
