@@ -2,10 +2,10 @@
 //! decode worker with one call.
 
 use kvindex_core::internal::EngineRole;
-use kvindex_engines::workers::PairCheck;
+use kvindex_engines::workers::AllowedPairs;
 use std::collections::BTreeMap;
 
-use super::{Node, RegisteredWorker, TrustedMatch};
+use super::{Node, TrustedMatch};
 
 /// The best workers of one group.
 #[derive(Debug, Clone, PartialEq)]
@@ -28,11 +28,11 @@ struct GroupWorkers<'a> {
 impl GroupWorkers<'_> {
     /// Returns the best prefill worker that has a partner, and its best partner. If no two workers
     /// may pair, returns only a decode worker, which then serves alone.
-    fn best(&self, name: &str, pairs: &PairCheck<'_>) -> GroupBest {
+    fn best(&self, name: &str, pairs: &AllowedPairs) -> GroupBest {
         let pair = self.prefills.iter().find_map(|prefill| {
             let id = &prefill.matched.worker.id;
             let mut decodes = self.decodes.iter();
-            let decode = decodes.find(|decode| pairs.allows(id, &decode.matched.worker.id))?;
+            let decode = decodes.find(|decode| pairs.contains(id, &decode.matched.worker.id))?;
             Some((prefill, decode))
         });
         let (prefill, decode) = match pair {
@@ -51,7 +51,7 @@ impl GroupWorkers<'_> {
 impl Node {
     /// Returns the best pair of each group; `workers` are of one model, and sorted best first. A
     /// worker without a role, or with the role `aggregate`, serves both. Drained workers and workers
-    /// without a group are ignored. O(workers of the node).
+    /// without a group are ignored.
     pub(super) fn best_of_groups(&self, workers: &[TrustedMatch]) -> Vec<GroupBest> {
         let mut groups: BTreeMap<&str, GroupWorkers<'_>> = BTreeMap::new();
         for worker in workers.iter().filter(|worker| !worker.drained) {
@@ -70,15 +70,10 @@ impl Node {
                 group.decodes.push(worker);
             }
         }
-        let Some(first) = workers.first() else {
+        if groups.is_empty() {
             return Vec::new();
-        };
-        let model = &first.matched.worker.model;
-        let registry = self.registry.read();
-        let of_model = registry
-            .all()
-            .filter(|known| known.definition.spec.model == *model);
-        let pairs = PairCheck::new(of_model.map(RegisteredWorker::for_pair_check));
+        }
+        let pairs = self.registry.read().allowed_pairs();
         let named = groups.into_iter();
         named
             .map(|(name, group)| group.best(name, &pairs))

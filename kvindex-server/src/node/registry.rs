@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 use kvindex_core::ids::Registration;
 use kvindex_core::internal::StreamRef;
@@ -11,7 +12,7 @@ use kvindex_core::{DpRank, StreamId, WorkerId};
 use super::block_sizes::BlockSizes;
 use super::stream_budget::StreamLimitError;
 use super::stream_costs::StreamTotals;
-use kvindex_engines::workers::{CheckedWorker, WorkerDefinition};
+use kvindex_engines::workers::{AllowedPairs, CheckedWorker, PairCheck, WorkerDefinition};
 
 /// Source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,6 +160,8 @@ pub(super) struct Registry {
     drained: hashbrown::HashSet<WorkerId>,
     /// The addresses of each worker. Kept as a hash map, for the same reason.
     addresses: hashbrown::HashMap<WorkerId, WorkerAddresses>,
+    /// The P/D pairs of `workers`, computed on the first use after a change.
+    allowed_pairs: OnceLock<Arc<AllowedPairs>>,
     pub(super) block_sizes: BlockSizes,
     pub(super) stream_totals: StreamTotals,
     /// Counter that is incremented on every change.
@@ -191,6 +194,7 @@ impl Registry {
     /// Removes a worker, and returns its entry.
     pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
         self.version += 1;
+        self.allowed_pairs.take();
         let known = self.workers.remove(worker)?;
         self.drained.remove(worker);
         self.addresses.remove(worker);
@@ -204,6 +208,15 @@ impl Registry {
 
     pub(super) fn all(&self) -> impl ExactSizeIterator<Item = &RegisteredWorker> {
         self.workers.values()
+    }
+
+    /// Returns which workers may form P/D pairs. O(workers) after a change, and O(1) otherwise.
+    pub(super) fn allowed_pairs(&self) -> Arc<AllowedPairs> {
+        let pairs = self.allowed_pairs.get_or_init(|| {
+            let check = PairCheck::new(self.all().map(RegisteredWorker::for_pair_check));
+            Arc::new(check.into_allowed_pairs())
+        });
+        Arc::clone(pairs)
     }
 
     pub(super) fn addresses(&self, worker: &WorkerId) -> Option<&WorkerAddresses> {
@@ -244,4 +257,18 @@ fn sourced_streams(worker: &RegisteredWorker) -> impl Iterator<Item = StreamId> 
         worker: spec.id.clone(),
         dp_rank: source.dp_rank,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pairs_are_kept_until_the_registry_changes() {
+        let mut registry = Registry::default();
+        let first = registry.allowed_pairs();
+        assert!(Arc::ptr_eq(&first, &registry.allowed_pairs()));
+        registry.remove(&WorkerId::new("a").unwrap());
+        assert!(!Arc::ptr_eq(&first, &registry.allowed_pairs()));
+    }
 }

@@ -279,14 +279,14 @@ impl<'a> PairCheck<'a> {
         check
     }
 
-    /// Returns true if both workers were collected, and KV may pass from one to the other.
+    /// Returns the pairs in a form that outlives the workers' definitions. O(workers).
     #[must_use]
-    pub fn allows(&self, prefill: &WorkerId, decode: &WorkerId) -> bool {
-        let place = |worker: &WorkerId| self.places.get(worker.as_str()).copied();
-        let (Some(one), Some(other)) = (place(prefill), place(decode)) else {
-            return false;
-        };
-        one.group == other.group && self.groups[one.group].allows(one.position, other.position)
+    pub fn into_allowed_pairs(self) -> AllowedPairs {
+        let places = self.places.into_iter();
+        AllowedPairs {
+            pairings: self.groups.into_iter().map(|group| group.pairing).collect(),
+            places: places.map(|(id, place)| (id.to_owned(), place)).collect(),
+        }
     }
 
     /// Returns the first fault of one of the collected workers; `None` also if it is neither a
@@ -302,6 +302,28 @@ impl<'a> PairCheck<'a> {
             Some(fault) if fault.is_certain() => Some(fault),
             doubt => own_fault(worker).or(doubt),
         }
+    }
+}
+
+/// The pairs that a [`PairCheck`] has found.
+#[derive(Debug)]
+pub struct AllowedPairs {
+    /// The pairing of each group.
+    pairings: Vec<Pairing>,
+    places: HashMap<String, Place>,
+}
+
+impl AllowedPairs {
+    /// Returns true if both workers were collected, and KV may pass from one to the other.
+    #[must_use]
+    pub fn contains(&self, prefill: &WorkerId, decode: &WorkerId) -> bool {
+        let place = |worker: &WorkerId| self.places.get(worker.as_str()).copied();
+        let (Some(one), Some(other)) = (place(prefill), place(decode)) else {
+            return false;
+        };
+        let pairing = &self.pairings[one.group];
+        one.group == other.group
+            && pairing.allows(pairing.class(one.position), pairing.class(other.position))
     }
 }
 
