@@ -24,7 +24,8 @@ const TRUE_WORDS: [&str; 6] = ["true", "t", "yes", "y", "on", "1"];
 /// engines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RequestForm {
-    /// The model's name; `None` if it is missing. A name above [`MAX_MODEL_BYTES`] is shortened.
+    /// The model's name; `None` if it is missing or empty. A name above [`MAX_MODEL_BYTES`] is
+    /// shortened.
     pub(crate) model: Option<String>,
     /// Whether the client asks for a streamed response.
     pub(crate) is_streamed: bool,
@@ -79,6 +80,7 @@ impl RequestForm {
                 b"model" if value.len() > MAX_MODEL_BYTES => {
                     form.model = Some(overlong_name(value));
                 }
+                b"model" if value.is_empty() => form.model = None,
                 b"model" => form.model = short_text(value).map(str::to_owned),
                 b"stream" => form.is_streamed = short_text(value).is_some_and(is_true),
                 _ if name == EXTRA_ARGS.as_bytes() && !value.is_empty() => {
@@ -245,6 +247,11 @@ mod tests {
         let model = part("name=model", &"m".repeat(MAX_MODEL_BYTES + 1));
         let name = parse(&[model]).unwrap().model.unwrap();
         assert!(name.len() < 100 && name.ends_with('…'), "{name}");
+    }
+
+    #[test]
+    fn empty_model_name_counts_as_absent() {
+        assert_eq!(parse(&[part("name=model", "")]).unwrap().model, None);
     }
 
     #[test]

@@ -246,11 +246,12 @@ impl RequestBody {
             .and_then(|_| self.get("model"))
     }
 
-    /// Like [`Self::model`], but a name that is too long becomes an [`overlong_name`].
+    /// Like [`Self::model`], but an empty name counts as absent, and a name that is too long
+    /// becomes an [`overlong_name`].
     pub fn requested_model(&self) -> Option<String> {
         match self.raw("model")?.strip_prefix(b"\"") {
             Some(name) if name.len() >= MAX_MODEL_BYTES => Some(overlong_name(name)),
-            _ => self.model(),
+            _ => self.model().filter(|name| !name.is_empty()),
         }
     }
 

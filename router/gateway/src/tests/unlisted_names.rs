@@ -55,7 +55,7 @@ async fn engines_that_check_no_name_get_an_unlisted_one_on_no_route() {
             let reply = rig.post_to(&path, &[], &request_for("big")).await;
             assert_eq!(reply.status, 404, "{front:?}, {path}");
         }
-        for (name, status) in [("m", 200), ("alias", 200), ("m:70b", 404)] {
+        for (name, status) in [("m", 200), ("alias", 200), ("", 200), ("m:70b", 404)] {
             assert_eq!(status_for(&rig, name).await, status, "{front:?}, {name}");
         }
         for length in MAX_MODEL_BYTES - 3..MAX_MODEL_BYTES + 2 {
