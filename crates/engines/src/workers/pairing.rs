@@ -201,7 +201,7 @@ impl PairSettings {
         for (position, property) in COMPARED.into_iter().enumerate() {
             if let Some(own) = self.values[position].as_deref()
                 && let Some(others) = other.values[position].as_deref()
-                && own != others
+                && differ(property, own, others)
                 && matters(property, connector)
             {
                 return Some(PairConflict::Property {
@@ -223,13 +223,24 @@ pub(super) fn normalized(property: KvProperty, value: &str) -> Option<&str> {
         (KvProperty::Weights, _) => Some(value),
         (_, KvIdentity::DEFAULT)
         | (KvProperty::Revision, "main")
-        | (KvProperty::DataType | KvProperty::KvCacheType, "auto") => None,
+        | (KvProperty::DataType, "auto") => None,
         (KvProperty::ModelPath, _) => Some(value.trim_end_matches('/')),
         (KvProperty::DataType, "half") => Some("float16"),
         (KvProperty::DataType, "float") => Some("float32"),
         (KvProperty::KvCacheType, "bf16") => Some("bfloat16"),
         (KvProperty::KvCacheType, "fp8") => Some("fp8_e4m3"),
         _ => Some(value),
+    }
+}
+
+/// Returns true if two [`normalized`] values are known to mean different things.
+fn differ(property: KvProperty, own: &str, other: &str) -> bool {
+    match (property, own, other) {
+        // The cache then has the model's data type, which is never a quantized one.
+        (KvProperty::KvCacheType, "auto", named) | (KvProperty::KvCacheType, named, "auto") => {
+            !matches!(named, "auto" | "bfloat16" | "float16")
+        }
+        _ => own != other,
     }
 }
 

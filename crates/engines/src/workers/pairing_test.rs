@@ -71,6 +71,7 @@ fn known_difference_separates_engines_at_every_step_of_a_rollout() {
         ["weights=main", "weights=auto"],
         ["data_type=half", "data_type=bfloat16"],
         ["kv_cache_type=fp8", "kv_cache_type=fp8_e5m2"],
+        ["kv_cache_type=auto", "kv_cache_type=fp8"],
         ["weights=v1 revision=a", "weights=v1 revision=b"],
         ["weights=v1 model_path=/a", "weights=v1 model_path=/b"],
         ["group=g revision=a", "group=g revision=b"],
