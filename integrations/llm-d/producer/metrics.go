@@ -33,7 +33,7 @@ const (
 
 // explanations has the log message and the remedy for each result but matched.
 var explanations = map[result]struct{ message, remedy string }{
-	noTokens:        {"the request has no token ids; routing it without matches", "check that the engines serve /render, for which vLLM needs --enable-scale-out"},
+	noTokens:        {"no engine has tokenized the request; using llm-d's estimate", "if the cause names the request's model, fields or type, the engines need no change; if all requests get status 404, start vLLM with --enable-scale-out"},
 	estimatedTokens: {"llm-d has made up the token ids; using llm-d's estimate", "add a token-producer with the backend vllm, and give it no other name"},
 	unknownModel:    {"kvindex does not know the model; using llm-d's estimate", "compare the request's model and the parameter tenant with `kvindex workers`"},
 	unknownEndpoint: {"kvindex does not know an endpoint; using llm-d's estimate for it", "unless its pod has just started, compare its address with `kvindex workers`"},
@@ -134,9 +134,9 @@ func (p *Producer) PreRequest(ctx context.Context, request *scheduling.Inference
 	defer p.requests.Delete(request.RequestID)
 	longest, err := plugin.ReadPluginStateKey[longestMatch](p.requests, request.RequestID, longestMatchKey)
 	if err != nil {
-		// If the token-producer fails, llm-d does not call Produce, so only this hook can notice it.
+		// Produce does not count a request without any token ids, and llm-d may not even call it.
 		if ctx.Err() == nil {
-			p.results.record(problem{noTokens, "the token-producer has failed, or does not support this route"})
+			p.results.record(problem{noTokens, "llm-d finds no prompt in this type of request"})
 		}
 		return nil
 	}

@@ -16,6 +16,9 @@
 // The estimate is the match of llm-d's approximate producer, which remembers
 // where this picker has sent prompts. The plugin passes it on wherever kvindex
 // has no answer, or one that may be too short.
+//
+// A match is only as good as its token ids. So the plugin also replaces llm-d's
+// parser of OpenAI's APIs (parser.go), and supervises the token-producer (tokens.go).
 package producer
 
 import (
@@ -57,6 +60,9 @@ type Producer struct {
 	index    index
 	results  *results
 	requests *plugin.PluginState
+	prober   *prober
+	// estimator is llm-d's default token-producer, which makes up token ids from a request's bytes.
+	estimator requestcontrol.DataProducer
 	// drained has the addresses that the latest answer marked as drained.
 	drained atomic.Pointer[map[string]bool]
 }
@@ -67,6 +73,7 @@ type index interface {
 }
 
 var (
+	_ requestcontrol.Screener             = (*Producer)(nil)
 	_ requestcontrol.DataProducer         = (*Producer)(nil)
 	_ requestcontrol.TimeoutAwareProducer = (*Producer)(nil)
 	_ requestcontrol.PreRequest           = (*Producer)(nil)
@@ -78,6 +85,10 @@ var (
 // but not if kvindex is down.
 func New(name string, parameters *json.Decoder, handle plugin.Handle) (plugin.Plugin, error) {
 	config, err := parseConfig(parameters)
+	if err != nil {
+		return nil, err
+	}
+	estimator, err := tokenizer.PluginFactory(name, nil, handle)
 	if err != nil {
 		return nil, err
 	}
@@ -94,15 +105,18 @@ func New(name string, parameters *json.Decoder, handle plugin.Handle) (plugin.Pl
 		}
 	}
 	prefixmetrics.Register()
+	installParser(handle)
 
 	p := &Producer{
-		name:     name,
-		key:      prefix.PrefixCacheMatchInfoDataKey.WithNonEmptyProducerName(name),
-		config:   config,
-		handle:   handle,
-		index:    pool,
-		results:  results,
-		requests: plugin.NewPluginState(ctx),
+		name:      name,
+		key:       prefix.PrefixCacheMatchInfoDataKey.WithNonEmptyProducerName(name),
+		config:    config,
+		handle:    handle,
+		index:     pool,
+		results:   results,
+		requests:  plugin.NewPluginState(ctx),
+		prober:    newProber(),
+		estimator: estimator.(requestcontrol.DataProducer),
 	}
 	p.drained.Store(&map[string]bool{})
 	return p, nil
@@ -115,7 +129,7 @@ func (p *Producer) TypedName() plugin.TypedName {
 
 // Produces implements [plugin.ProducerPlugin].
 func (p *Producer) Produces() map[plugin.DataKey]any {
-	return map[plugin.DataKey]any{p.key: prefix.PrefixCacheMatchInfo{}}
+	return map[plugin.DataKey]any{p.key: prefix.PrefixCacheMatchInfo{}, tokenProblemKey: problem{}}
 }
 
 // Consumes implements [plugin.ConsumerPlugin].
@@ -157,7 +171,7 @@ func (p *Producer) Produce(ctx context.Context, request *scheduling.InferenceReq
 		return nil
 	}
 	tokens := request.Body.TokenizedRequest
-	matches, err := p.query(ctx, request.TargetModel, tokens)
+	matches, err := p.query(ctx, request)
 	if ctx.Err() != nil {
 		// The client has left, which says nothing about kvindex.
 		return nil

@@ -13,10 +13,15 @@ import (
 
 // query returns kvindex's matches by address. If a request has several prompts,
 // their matches are added up, as in llm-d's own producers.
-func (p *Producer) query(ctx context.Context, model string, tokens *scheduling.TokenizedRequest) (map[string]match, error) {
+func (p *Producer) query(ctx context.Context, request *scheduling.InferenceRequest) (map[string]match, error) {
+	// Made-up token ids would get a live match of 0, which overrides llm-d's estimate.
+	if failure, ok := scheduling.ReadRequestAttribute[problem](request, tokenProblemKey); ok {
+		return nil, failure
+	}
 	if source, ok := p.handle.Plugin(tokenizer.PluginType).(*tokenizer.Plugin); ok && source.Backend() != tokenizer.BackendVLLM {
 		return nil, problem{estimatedTokens, "token-producer uses the backend " + source.Backend()}
 	}
+	tokens := request.Body.TokenizedRequest
 	ctx, cancel := context.WithTimeout(ctx, p.config.timeoutFor(tokens.TokenCount()))
 	defer cancel()
 
@@ -26,7 +31,7 @@ func (p *Producer) query(ctx context.Context, model string, tokens *scheduling.T
 			continue
 		}
 		answer, err := p.index.Match(ctx, &kvindexv1.MatchRequest{
-			Prompt: p.encode(model, tokens.CacheSalt, prompt),
+			Prompt: p.encode(request.TargetModel, tokens.CacheSalt, prompt),
 			// Only the short form is read, which lists all workers. 0 would ask for all details.
 			TopK: new(uint32(1)),
 		})
