@@ -1,9 +1,11 @@
 """llm-d's real picker with kvindex's plugin, behind Envoy and in front of real vLLM servers."""
 
 import json
+import os
 import random
 import shutil
 import signal
+import time
 
 import pytest
 
@@ -13,6 +15,7 @@ from rig.kubefake import Kubefake
 from rig.llm_d import KVINDEX_PRODUCER, TOKENS, plugin
 from rig.node import Node, start_cluster
 from rig.processes import ports, until
+from rig.truth import Observer, cached_tokens, prompt_tokens, usable
 
 needs_engines = pytest.mark.needs(
     llm_d.PICKER, tools.ENVOY, tools.VLLM, tools.MODEL_FILES
@@ -25,6 +28,8 @@ FROM_KVINDEX = {"prefixMatchInfoProducerName": KVINDEX_PRODUCER}
 REPLAY_BUFFER = 20
 # Keeps a busy machine from turning a match into an estimate.
 PATIENT = {"timeout": "60s"}
+SGLANG_KINDS = ["sglang_generate", "sglang_generate_ids"]
+VLLM_KINDS = [kind for kind in requests.all_kinds() if kind not in SGLANG_KINDS]
 
 texts = random.Random(1)
 
@@ -139,6 +144,15 @@ def gateway(module_scope, engines, index):
         return Gateway(picker_config([index], **PATIENT), addresses(engines))
 
 
+@pytest.fixture(scope="module")
+def rewriting_gateway(module_scope, engines, index):
+    """Its picker adds a priority to each request, and so serializes the request again after tokenizing it."""
+    config = picker_config([index], **PATIENT)
+    config["requestHandler"] = {"propagatePriority": True}
+    with processes.within(module_scope):
+        return Gateway(config, addresses(engines))
+
+
 def addresses(engines):
     return [engine.address for engine in engines]
 
@@ -174,6 +188,59 @@ def test_predictions_equal_the_engines_count(
         assert predicted == cached
         assert (cached > 250) == is_hit
     assert gateway.count("matched") == matched + len(engines)
+
+
+@needs_engines
+@pytest.mark.parametrize("kind", VLLM_KINDS)
+@pytest.mark.parametrize("front", ["gateway", "rewriting_gateway"])
+def test_the_prediction_is_exact_for_each_kind_of_request(
+    request, index, engines, front, kind
+):
+    gateway = request.getfixturevalue(front)
+    for engine in engines:
+        seed = front, kind, engine.worker_id
+        prefix = requests.text(seed, requests.MATCHED_WORDS)
+        path, body = requests.all_kinds(prefix, "Why?")[kind]
+        observer = Observer(engine, index)
+        observer.send(path, body)
+        observer.catch_up()
+        matched_before = gateway.count("matched")
+        predicted_before = gateway.picker.predicted_tokens(KVINDEX_PRODUCER)
+
+        response = web.call(gateway.address, path, body)
+
+        predicted = gateway.picker.predicted_tokens(KVINDEX_PRODUCER) - predicted_before
+        length = prompt_tokens(response)
+        whole_prompt = usable(length, length)
+        assert gateway.count("matched") == matched_before + 1
+        assert usable(cached_tokens(response), length) == whole_prompt >= 128
+        assert usable(predicted, length) == whole_prompt
+
+
+@needs_engines
+@pytest.mark.parametrize("kind", SGLANG_KINDS)
+def test_a_route_that_vllm_lacks_gets_the_engines_answer(gateway, engines, kind):
+    def answer(address):
+        with web.send(address, *requests.all_kinds("A prompt.")[kind]) as response:
+            return response.status, response.read()
+
+    assert answer(gateway.address) == answer(engines[0].address)
+
+
+@needs_engines
+def test_conversations_stay_if_no_engine_tokenizes(engines, index):
+    gateway = Gateway(picker_config([index], **PATIENT), addresses(engines))
+    conversations = [[message("system", 300)] for _ in range(8)]
+    try:
+        for engine in engines:
+            engine.fail_paths({"/render": 404})
+        for messages in conversations:
+            chat(gateway.address, messages)
+            assert chat(gateway.address, next_turn(messages)) > 250
+    finally:
+        for engine in engines:
+            engine.fail_paths({})
+    assert gateway.count("no_tokens") == 2 * len(conversations)
 
 
 @needs_engines
@@ -458,3 +525,34 @@ def test_llm_ds_decider_and_flow_control_use_the_matches(engines, index):
         gateway.ask([message("system", 40)])
     finally:
         index.command("undrain", engines[0].worker_id)
+
+
+@needs_engines
+def test_a_frozen_engine_delays_only_the_first_request_that_meets_it(
+    engines, index, record
+):
+    healthy, frozen = engines
+    gateway = Gateway(picker_config([index], **PATIENT), addresses(engines))
+    messages = [message("system", 300)]
+    cache(index, healthy.address, messages)
+    gateway.wait_for_result("matched")
+    matched_before = gateway.count("matched")
+
+    seconds = []
+    os.killpg(frozen.process.pid, signal.SIGSTOP)
+    try:
+        # llm-d tokenizes at the engines in turn.
+        for _ in range(6):
+            start = time.monotonic()
+            predicted, cached = gateway.ask(next_turn(messages))
+            seconds.append(round(time.monotonic() - start, 1))
+            assert predicted == cached > 250
+    finally:
+        os.killpg(frozen.process.pid, signal.SIGCONT)
+
+    record(f"the turns took {seconds} s")
+    assert gateway.count("matched") == matched_before + len(seconds)
+    # The plugin needs 2.5 s to find that an engine is frozen.
+    *others, slowest = sorted(seconds)
+    assert slowest < 10
+    assert max(others) < 2.5
