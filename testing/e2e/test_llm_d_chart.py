@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import secrets
+import socket
 from collections import Counter
 
 import pytest
@@ -19,10 +20,10 @@ from rig.engines import CHAT, MODEL, Vllm
 from rig.kubernetes import PATIENCE, Kubernetes, has_condition
 from rig.kubernetes_gateway import ServiceEnvoy
 from rig.llm_d import KVINDEX_PRODUCER
-from rig.processes import until
+from rig.processes import ports, until
 
 pytestmark = pytest.mark.needs(
-    *(tools.KUBERNETES, tools.ENVOY, tools.SHELL, *release.TOOLS),
+    *(tools.KUBERNETES, tools.ENVOY, tools.REDIS, tools.SHELL, *release.TOOLS),
     *(tools.VLLM, tools.MODEL_FILES, llm_d.PICKER),
 )
 
@@ -89,6 +90,7 @@ class Site:
             "MODEL": MODEL,
             "SELECTOR": "app=vllm",
             "REGISTRY": REGISTRY,
+            "REDIS": self._start_redis(),
         }
         certificates.issue(self.folder / "tls", "127.0.0.1")
         self.shell(
@@ -100,6 +102,23 @@ class Site:
         )
         for engine in self.engines:
             self._add_pod(engine.wait_until_ready())
+
+    def _start_redis(self):
+        """Starts Redis beside the cluster, and returns its address."""
+        host = self.kubernetes.sandbox.add_outside_address()
+        port = next(ports)
+        process = processes.start(
+            "redis",
+            tools.REDIS / "bin/redis-server",
+            *("--bind", host, "--port", port, "--protected-mode", "no", "--save", ""),
+        )
+
+        def listens():
+            with socket.create_connection((host, port), timeout=1):
+                return True
+
+        until("Redis listens", listens, process=process)
+        return f"{host}:{port}"
 
     def _add_pod(self, engine):
         """vLLM has no image here, so it runs beside the cluster. A pod that no scheduler takes has its address."""
@@ -149,12 +168,12 @@ class Site:
         )
 
     def follow_the_guide(self):
-        (install,) = blocks("3. Install kvindex", "sh")
+        (install,) = blocks("2. Install kvindex", "sh")
         # The default requests do not fit on one small machine.
         small = f"--set-json 'resources={json.dumps(SMALL)}'"
         self.shell(install.replace("--wait", f"--wait {small}"))
-        (values,) = blocks("4. Switch the picker", "yaml")
-        values = yaml.safe_load(self.fill_in(values))
+        plugin, shared_load = blocks("4. Switch the picker", "yaml")
+        values = yaml.safe_load(self.fill_in(plugin + shared_load))
         for key in "volumes", "volumeMounts":
             values["router"]["epp"][key] += LLM_D_VALUES["router"]["epp"][key]
         (self.folder / "kvindex-plugin.yaml").write_text(yaml.safe_dump(values))
@@ -249,8 +268,14 @@ def test_the_guide_gives_a_hit_and_shows_the_plugin(site, record):
     assert first["cached"] < 48
     assert second["cached"] >= second["prompt"] - 16
     assert "Using the matches of kvindex" in site.shell(logs)
-    workers = site.shell(blocks("3. Install kvindex", "sh")[0].splitlines()[-1])
+    workers = site.shell(blocks("3. Prepare the engines", "sh")[0])
     assert workers.count(" live") == len(site.engines), workers
+
+
+def test_the_pickers_share_their_load_through_redis(site):
+    host, port = site.words["REDIS"].split(":")
+    command = tools.REDIS / "bin/redis-cli", "-h", host, "-p", port, "dbsize"
+    assert until("Redis has keys", lambda: int(processes.run(*command).stdout)) > 0
 
 
 def test_no_request_fails_while_the_nodes_restart(site, record):
