@@ -2,3 +2,4 @@
 
 pub(crate) mod detokenize;
 pub(crate) mod render;
+mod vllm_chat;

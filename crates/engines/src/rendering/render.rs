@@ -7,10 +7,12 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
+use kvindex_core::EngineKind;
 use quick_cache::sync::Cache;
 use serde::Deserialize;
 use std::time::{Duration, Instant};
 
+use super::vllm_chat;
 use crate::client::answers::{exceeded_context_length, is_missing_route};
 use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
 use crate::large_work;
@@ -224,12 +226,12 @@ impl Renderer {
             IdSource::Render(body) => body.to_bytes(),
         };
         let call =
-            |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());
+            |path: String, body: Bytes| EngineCall::post(path, body).with_headers(headers.clone());
         let has_tokenize = !matches!(request.api, Api::Responses | Api::Messages);
         let is_missing = self.is_known_missing(engine.address(), request.api);
         if !is_missing && request.api != Api::SglangGenerate {
             match self
-                .call_render_route(engine, call(render_path(request.api)))
+                .call_render_route(engine, call(render_path(request.api), body.clone()))
                 .await
             {
                 Err(PromptError::NoRenderRoute) => {
@@ -244,7 +246,13 @@ impl Renderer {
         if !has_tokenize {
             return Err(PromptError::NoRenderRoute);
         }
-        unless_truncated(self.call(engine, call("/tokenize".into())).await?, request)
+        let body = if request.api == Api::Chat && request.kind == EngineKind::Vllm {
+            large_work::run(body.len(), || vllm_chat::tokenize_body(&body)).await
+        } else {
+            body
+        };
+        let ids = self.call(engine, call("/tokenize".into(), body)).await?;
+        unless_truncated(ids, request)
     }
 
     async fn call_render_route(
@@ -354,7 +362,6 @@ fn read_ids(response: &[u8]) -> Option<Bytes> {
 mod tests {
     use super::*;
     use crate::RequestBody;
-    use kvindex_core::EngineKind;
     use kvindex_testkit::engine::{OTHER_PATHS, ScriptedEngine};
 
     /// Starts an engine that answers `/tokenize`.
@@ -450,6 +457,28 @@ mod tests {
             render(&renderer, &engine, truncated).await,
             Err(PromptError::Truncated)
         );
+    }
+
+    #[tokio::test]
+    async fn only_the_tokenize_route_of_vllm_gets_reasoning_renamed() {
+        let chat = r#"{"messages":[{"reasoning_content":"a"}]}"#;
+        let renamed = r#"{"messages":[{"reasoning":"a"}]}"#;
+        for (kind, expected) in [(EngineKind::Vllm, renamed), (EngineKind::Sglang, chat)] {
+            let (server, engine) = start_engine();
+            server.answer(
+                OTHER_PATHS,
+                (StatusCode::NOT_FOUND, r#"{"detail": "Not Found"}"#),
+            );
+            let body = RequestBody::parse(&chat.into()).unwrap();
+            let request = PromptRequest::read(Api::Chat, &body, kind).unwrap();
+            let renderer = Renderer::new(EngineClient::default());
+            let headers = HeaderMap::new();
+            let ids = renderer.token_ids(&request, &engine, &headers).await;
+            assert_eq!(ids, Ok(pack(&[1, 2])));
+            let rendered = server.requests_to("/v1/chat/completions/render");
+            assert_eq!(rendered[0].text(), chat);
+            assert_eq!(server.requests_to("/tokenize")[0].text(), expected);
+        }
     }
 
     #[tokio::test]

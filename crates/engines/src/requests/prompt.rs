@@ -127,6 +127,8 @@ impl RenderBody {
 #[derive(Debug, Clone)]
 pub struct PromptRequest {
     pub(crate) api: Api,
+    /// The kind of the engines that render and serve the request.
+    pub(crate) kind: EngineKind,
     pub(crate) source: IdSource,
     /// The length to which the engine truncates the prompt, in tokens.
     pub(crate) max_tokens: Option<usize>,
@@ -175,6 +177,7 @@ impl PromptRequest {
         let truncation = Truncation::read(Some(api), body).at(kind);
         Ok(Self {
             api,
+            kind,
             source: source.unwrap_or_else(IdSource::Missing),
             max_tokens: truncation.tokens().map(|tokens| tokens as usize),
             cache_salt: short_field(body, "cache_salt"),
