@@ -79,7 +79,7 @@ pub(crate) struct GatewayArgs {
     /// trailing * matches any suffix
     #[arg(long, value_name = "KEY")]
     deny_transfer_option: Vec<String>,
-    /// Time limit for tokenizing a prompt, plus 10 ms per 1,000 tokens
+    /// Time limit for tokenizing a prompt, plus 10 ms per 1,000 tokens in it and ahead of it
     #[arg(long, value_name = "DURATION", default_value = "150ms", value_parser = units::duration::<1, 60_000>)]
     tokenize_timeout: Duration,
     /// Prompts below this size are routed without tokenizing or cache matching. Lower it for slow

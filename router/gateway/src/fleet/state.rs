@@ -60,6 +60,10 @@ pub(crate) struct RenderLoad {
     pub(crate) bytes: usize,
     /// Calls with images or other media.
     pub(crate) with_media: usize,
+    /// The part of `bytes` that belongs to calls with media.
+    pub(crate) media_bytes: usize,
+    /// Calls with prompts of any length that have missed their deadline.
+    pub(crate) late: usize,
 }
 
 /// An engine's breaker, with a copy of its condition that can be read without the fleet-wide lock.

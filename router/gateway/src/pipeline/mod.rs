@@ -65,7 +65,8 @@ const ADMISSION_RETRY_AFTER: Duration = Duration::from_secs(50);
 /// Options that picker and router share.
 #[derive(Debug, Clone)]
 pub struct GatewayOptions {
-    /// Time for which a prompt waits for its token ids, plus 10 ms for each 1,000 tokens.
+    /// Time for which a prompt waits for its token ids, plus 10 ms for each 1,000 tokens of the
+    /// prompt and of those ahead of it at the tokenizer.
     pub tokenize_timeout: Duration,
     /// Prompts with fewer bytes of text than this are neither rendered (converted to token ids) nor
     /// matched against the index. With 0, every prompt is rendered.

@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, wait_until_idle};
+use super::rig::{
+    ENGINE, FRONTS, Front, PATH, Rig, gateway_options, post_json, prompt, wait_until_idle,
+};
 use crate::GatewayOptions;
 use kvindex_testkit::http::Response;
 
@@ -162,6 +164,39 @@ async fn late_result_serves_the_next_request() {
             "{front:?}"
         );
     }
+}
+
+/// Regression test: agents that returned together after a restart were routed without a match.
+#[tokio::test(flavor = "multi_thread")]
+async fn prompt_waits_for_the_text_ahead_of_it_at_its_tokenizer() {
+    let options = GatewayOptions {
+        tokenize_timeout: Duration::ZERO,
+        ..gateway_options()
+    };
+    let rig = Rig::start(Front::Router, options).await;
+    let text = &document()[..1600];
+    rig.announce(&rig.engines[1], 1, text).await;
+    let held = (
+        rig.engines[0].tokenizer.lock().await,
+        rig.engines[1].tokenizer.lock().await,
+    );
+    // Each tokenizer gets a prompt for which it has 10 s, and never answers it.
+    for calls in 1..=2 {
+        let url = format!("http://{}{PATH}", rig.address);
+        let ahead = prompt(&"slow".repeat(1_000_000));
+        tokio::spawn(async move { post_json(&url, &[], &ahead).await.status });
+        wait::until("the call arrives", async || rig.tokenize_calls() == calls).await;
+    }
+    let release = async {
+        wait::until("the call arrives", async || rig.tokenize_calls() == 3).await;
+        // The prompt's own tokens allow it 4 ms.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        drop(held);
+    };
+    let request = prompt(text);
+    let (reply, ()) = tokio::join!(rig.post_beside_others(PATH, &[], &request), release);
+    assert_eq!(outcome(&reply), ("matched", ""));
+    assert_eq!(reply.header(ENGINE), rig.engines[1].address);
 }
 
 #[tokio::test(flavor = "multi_thread")]

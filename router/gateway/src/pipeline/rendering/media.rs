@@ -203,6 +203,7 @@ impl MediaCall {
                 return None;
             }
             renders.with_media += 1;
+            renders.media_bytes += bytes;
         }
         Some(Self(OpenCall::new(tokenizer, bytes)))
     }
@@ -210,6 +211,8 @@ impl MediaCall {
 
 impl Drop for MediaCall {
     fn drop(&mut self) {
-        self.0.tokenizer.state.renders.lock().with_media -= 1;
+        let mut renders = self.0.tokenizer.state.renders.lock();
+        renders.with_media -= 1;
+        renders.media_bytes -= self.0.bytes;
     }
 }

@@ -3,8 +3,9 @@
 //!
 //! A long prompt with a known prefix (block hashes remembered from an earlier prompt) does not
 //! wait: it is rendered in the background, and only if the next turns need it ([`RenderTime`]).
-//! Other prompts wait up to a deadline that grows with their length. A render call continues past
-//! its deadline, so that its result can be cached.
+//! Other prompts wait up to a deadline that grows with their length, and with the text that already
+//! waits at their tokenizer. A render call continues past its deadline, so that its result can be
+//! cached.
 //!
 //! These rules apply to the text before a prompt's first image. `media.rs` renders the rest in the
 //! background.
@@ -43,6 +44,9 @@ pub(super) use token_queries::TokenQueries;
 const SHORT_BYTES: usize = 32 << 10;
 /// Time added to the render deadline per token. An engine needs about 3 µs.
 const WAIT_PER_TOKEN: Duration = Duration::from_micros(10);
+/// Maximum time added to the render deadline for the calls ahead. An engine tokenizes about three
+/// million tokens in this time, which is more than most caches hold.
+const MAX_QUEUE_WAIT: Duration = Duration::from_secs(10);
 /// How long a render call may continue past its deadline.
 const OVERTIME: Duration = Duration::from_secs(30);
 /// Memory budget for all render calls, and the overhead of one call besides its prompt.
@@ -134,7 +138,9 @@ struct Tokenizer {
 struct OpenCall {
     tokenizer: Tokenizer,
     bytes: usize,
-    overdue: usize,
+    /// Time added to the deadline for the calls that were open before this one.
+    queue_wait: Duration,
+    is_late: bool,
 }
 
 impl Rendering {
@@ -188,7 +194,7 @@ impl Rendering {
             }
             BlindReason::TokenizerSkipped
         } else {
-            let deadline = self.timeout + wait_for_length(&job.request);
+            let deadline = self.timeout + wait_for_text(bytes) + tokenizers[0].queue_wait();
             match timeout(deadline, self.spawn(job, tokenizers, bytes, None)).await {
                 Ok(Ok(Ok(ids))) => return Rendered::Ids(ids),
                 Ok(Ok(Err(reason @ BlindReason::TooLong))) => return Rendered::Missing(reason),
@@ -269,7 +275,7 @@ impl Rendering {
                 if renewal.is_some() {
                     // Delay a renewal, so that it does not compete with the engine's tokenization
                     // of the request itself.
-                    sleep(wait_for_length(&job.request) / 2).await;
+                    sleep(wait_for_text(bytes) / 2).await;
                 }
                 rendering
                     .render_and_remember(&job, first, tokenizers.get(1))
@@ -314,41 +320,57 @@ impl Rendering {
             self.renderer
                 .token_ids(&job.request, &address, &job.credentials)
         );
-        if let Ok(ids) = timeout(self.timeout + wait_for_length(&job.request), &mut ids).await {
+        let deadline = self.timeout + wait_for_text(call.bytes) + call.queue_wait;
+        if let Ok(ids) = timeout(deadline, &mut ids).await {
             return ids;
         }
-        call.mark_overdue();
+        call.mark_late();
         timeout(OVERTIME, ids)
             .await
             .unwrap_or_else(|_| Err(PromptError::Failed("timed out".into())))
     }
 }
 
-fn wait_for_length(request: &PromptRequest) -> Duration {
-    // Use the size of the render call, not that of `request.outline`, which also counts the
-    // unrendered text after an image.
-    WAIT_PER_TOKEN * (request.bytes_to_render().unwrap_or(0) / 4) as u32
+/// Returns the time that a tokenizer gets for render calls of this size.
+fn wait_for_text(bytes: usize) -> Duration {
+    WAIT_PER_TOKEN * (bytes / 4) as u32
 }
 
 impl Tokenizer {
     fn is_slow(&self) -> bool {
         self.state.renders.lock().overdue > 0
     }
+
+    /// Returns the time that the tokenizer gets for its open calls, before it begins a new one.
+    fn queue_wait(&self) -> Duration {
+        let renders = *self.state.renders.lock();
+        // A tokenizer with a late call may hang. Each new call would then wait longer than the last.
+        if renders.late > 0 {
+            return Duration::ZERO;
+        }
+        // The bytes of an image say nothing about its time.
+        let text_bytes = renders.bytes.saturating_sub(renders.media_bytes);
+        wait_for_text(text_bytes).min(MAX_QUEUE_WAIT)
+    }
 }
 
 impl OpenCall {
     fn new(tokenizer: Tokenizer, bytes: usize) -> Self {
+        let queue_wait = tokenizer.queue_wait();
         tokenizer.state.renders.lock().bytes += bytes;
         Self {
             tokenizer,
             bytes,
-            overdue: 0,
+            queue_wait,
+            is_late: false,
         }
     }
 
-    fn mark_overdue(&mut self) {
-        self.overdue = usize::from(self.bytes <= SHORT_BYTES);
-        self.tokenizer.state.renders.lock().overdue += self.overdue;
+    fn mark_late(&mut self) {
+        self.is_late = true;
+        let mut renders = self.tokenizer.state.renders.lock();
+        renders.late += 1;
+        renders.overdue += usize::from(self.bytes <= SHORT_BYTES);
     }
 }
 
@@ -356,6 +378,37 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let mut renders = self.tokenizer.state.renders.lock();
         renders.bytes -= self.bytes;
-        renders.overdue -= self.overdue;
+        if self.is_late {
+            renders.late -= 1;
+            renders.overdue -= usize::from(self.bytes <= SHORT_BYTES);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_wait_counts_the_text_ahead_up_to_a_limit_and_not_behind_a_late_call() {
+        let tokenizer = Tokenizer {
+            address: EngineAddress::parse("127.0.0.1:1").unwrap(),
+            state: Arc::default(),
+            is_service: false,
+        };
+        let open = |bytes| OpenCall::new(tokenizer.clone(), bytes);
+        let mut first = open(400_000);
+        let second = open(800_000);
+        assert_eq!(first.queue_wait, Duration::ZERO);
+        assert_eq!(second.queue_wait, Duration::from_secs(1));
+        assert_eq!(tokenizer.queue_wait(), Duration::from_secs(3));
+
+        first.mark_late();
+        assert_eq!(tokenizer.queue_wait(), Duration::ZERO);
+        drop(first);
+        assert_eq!(tokenizer.queue_wait(), Duration::from_secs(2));
+
+        let _huge = open(MAX_RENDERED_BYTES);
+        assert_eq!(tokenizer.queue_wait(), MAX_QUEUE_WAIT);
     }
 }
