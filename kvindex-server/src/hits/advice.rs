@@ -579,9 +579,16 @@ fn remedy_without_match(reason: &str) -> &'static str {
         Some(BlindReason::NoRenderRoute) => {
             "The engines do not give the token ids of this API. Start vLLM with --enable-scale-out."
         }
+        Some(BlindReason::WrongTokenIds) => {
+            "The engines' own counts show that the router's token ids are not their prompts, so it has paused \
+             matching for these clients; its log names them. Start vLLM with --enable-scale-out, because /tokenize \
+             ignores some fields of a chat. Give all engines and the render service the same chat template and \
+             flags. If the engines have a cache tier without KV events, their hits there can be the cause too."
+        }
         Some(BlindReason::Multimodal) => {
             "A new image has no match, because no request waits for its hash. Later requests with it are matched if \
-             they contain it as base64, and vLLM runs with --enable-scale-out."
+             they contain it as base64, and vLLM runs with --enable-scale-out. The router's log says if it has \
+             paused these matches because the hashes are not the engines'."
         }
         Some(BlindReason::TokenizerLate | BlindReason::TokenizerSkipped) => {
             "The engines were too slow in giving the token ids. Give them more CPU, or raise the --tokenize-timeout \
@@ -661,7 +668,9 @@ mod tests {
         use kvindex_engines::EventAdvice::BindAll;
         assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Vllm, BindAll)));
         assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Sglang, BindAll)));
-        assert!(remedy_without_match("no_render_route").contains(&Rendering.advice(Vllm, BindAll)));
+        for reason in ["no_render_route", "wrong_token_ids"] {
+            assert!(remedy_without_match(reason).contains(&Rendering.advice(Vllm, BindAll)));
+        }
     }
 
     /// Returns the counts of a fleet in which 30 % of the tokens were evicted `age` turnovers

@@ -21,8 +21,8 @@ pub enum EngineFlag {
     Load,
     /// Responses contain `cached_tokens`.
     CachedTokens,
-    /// The engine can render Messages and Responses requests, that is, return their prompts' token
-    /// ids.
+    /// The engine can render chats, Messages and Responses requests, that is, return their prompts'
+    /// exact token ids.
     Rendering,
     /// The engine publishes KV events.
     KvEvents,
@@ -100,7 +100,7 @@ impl EngineFlag {
             Self::PageSize => "a page of the engine's cache has only one token",
             Self::Load => "the engine reports no load",
             Self::CachedTokens => "responses have no cached_tokens",
-            Self::Rendering => "the engine does not render Messages and Responses requests",
+            Self::Rendering => "the engine does not render chats, Messages and Responses requests",
             Self::KvEvents => "the engine publishes no KV events",
         }
     }
@@ -120,7 +120,7 @@ impl EngineFlag {
                 "Responses then report their cached tokens, so kvindex measures each request's hit rate."
             }
             Self::Rendering => {
-                "kvindex then also finds cached prefixes for the Messages and Responses APIs of coding agents."
+                "kvindex then gets the exact token ids of chats, and also finds cached prefixes for the Messages and Responses APIs."
             }
             Self::KvEvents => {
                 "kvindex then knows what each engine has cached and evicted, instead of assuming it."

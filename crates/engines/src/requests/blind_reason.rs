@@ -34,6 +34,8 @@ pub enum BlindReason {
     TokenizerLate,
     /// The request did not wait for token ids, because the tokenizers are slow.
     TokenizerSkipped,
+    /// Matching is paused for the caller, because its token ids were not the engines' prompts.
+    WrongTokenIds,
     /// No engine has accepted the request's API key yet.
     NewCredential,
     /// The render call was evicted to free memory for other prompts.

@@ -12,7 +12,7 @@ pub struct InvalidClientName;
 
 /// A product's name, such as `opencode`; empty if it is unknown. It is safe to show in a terminal
 /// or a page.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct ClientName(String);
 
 impl ClientName {

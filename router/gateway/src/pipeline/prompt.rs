@@ -15,12 +15,14 @@ use super::candidates::EligibleEngines;
 use super::conversations::{Affinity, CountedPart};
 use super::conversations::{Turn, TurnSender};
 use super::length::{PromptLength, most_computed_tokens, rejected_above};
-use super::rendering::{KnownMedia, MediaCredit, MediaJob, RenderJob, Rendered, TokenQueries};
+use super::rendering::{
+    CreditKey, HistoryMatch, IdCheck, IdKind, MediaJob, RenderJob, Rendered, TokenQueries,
+};
 use super::request::ClientRequest;
 use super::route::Route;
 use super::short_prompts::outcome_without_rendering;
 use crate::fleet::Engine;
-use crate::prompt_memory::{BlockHashing, PrefixSource};
+use crate::prompt_memory::{BlockHashing, KnownPrefix, PrefixSource};
 use crate::records::{BlindReason, Coverage, MatchedPart, OtherRequest};
 
 /// Maximum number of prompt tokens in a query. Sending and hashing millions would delay other
@@ -54,9 +56,32 @@ pub(crate) struct PreparedPrompt {
     pub(super) has_linked_media: bool,
     /// The source of the query's hashes, if the query uses a known prefix.
     source: Option<PrefixSource>,
-    /// Tracks whether the caller's media hashes match the engines'. Set if the known prefix
-    /// contains media and an engine served it in an earlier turn.
-    media_credit: Option<Arc<MediaCredit>>,
+    /// Checks the query's ids against the response. Set if an engine rendered them.
+    id_check: Option<Arc<IdCheck>>,
+    /// The part of the query that belongs to a conversation's earlier turns, if it has any.
+    history: Option<QueriedHistory>,
+}
+
+/// The earlier turns of a conversation, as far as a query includes them.
+#[derive(Debug, Clone, Copy)]
+struct QueriedHistory {
+    tokens: u64,
+    includes_previous_turn: bool,
+}
+
+impl QueriedHistory {
+    /// Returns the history in a query that has `tokens` for the first `bytes` of the request's text.
+    fn new(request: &PromptRequest, bytes: usize, tokens: u64) -> Option<Self> {
+        let outline = &request.outline;
+        if !outline.has_history || bytes == 0 {
+            return None;
+        }
+        let history_bytes = outline.previous_turn.bytes.min(bytes);
+        Some(Self {
+            tokens: tokens * history_bytes as u64 / bytes as u64,
+            includes_previous_turn: bytes >= outline.previous_turn.bytes,
+        })
+    }
 }
 
 impl PreparedPrompt {
@@ -108,8 +133,6 @@ impl PreparedPrompt {
             return;
         }
         let is_missed = route.expected_hit() < u64::from(least);
-        // Only the index's match confirms the hashes. The node's expected hit also includes prompts
-        // that it has just routed to the engine, even if their hashes are wrong.
         let chosen = &route.plan.first().scheduled;
         let is_confirmed = chosen.device_tokens >= u64::from(least);
         if !is_confirmed && chosen.state() == v1::TrustState::Partial {
@@ -119,11 +142,27 @@ impl PreparedPrompt {
         if is_missed {
             source.record_missed();
         }
-        match &self.media_credit {
-            Some(credit) if is_missed => credit.record_miss(),
-            Some(credit) if is_confirmed => credit.record_hit(),
-            _ => {}
+    }
+
+    /// Returns the check of the query's ids; `None` unless the index has answered for them.
+    pub(super) fn id_check(&self) -> Option<Arc<IdCheck>> {
+        if self.outcome.unknown().is_some() {
+            return None;
         }
+        self.id_check.clone()
+    }
+
+    /// Returns the match of the conversation's earlier turns at the route's first engine.
+    pub(super) fn history_match(&self, route: &Route) -> Option<HistoryMatch> {
+        let history = self.history?;
+        let chosen = &route.plan.first().scheduled;
+        Some(HistoryMatch {
+            queried: history.tokens,
+            matched: chosen.device_tokens,
+            expected: route.expected_hit(),
+            block_size: chosen.block_size,
+            is_exact: history.includes_previous_turn && chosen.state() == v1::TrustState::Live,
+        })
     }
 
     /// Excludes the tokens that an engine would truncate or reject, and so never compute.
@@ -150,6 +189,7 @@ impl PreparedPrompt {
                     counted: Some(tokens),
                     most: known.most_tokens,
                 };
+                self.history = QueriedHistory::new(request, known.text_bytes, tokens);
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
                 self.source = Some(known.source);
@@ -164,6 +204,10 @@ impl PreparedPrompt {
                     most: request.most_tokens(counted),
                 };
                 let is_cut = ids.len() > 4 * MAX_QUERY_TOKENS;
+                if !is_cut {
+                    let bytes = request.outline.rendered_end().bytes;
+                    self.history = QueriedHistory::new(request, bytes, ids.len() as u64 / 4);
+                }
                 // Copy the truncated ids, so that the full buffer can be freed.
                 query.token_ids_le = if is_cut {
                     Bytes::copy_from_slice(&ids[..4 * MAX_QUERY_TOKENS])
@@ -210,7 +254,8 @@ impl Pipeline {
             turn: None,
             has_linked_media: false,
             source: None,
-            media_credit: None,
+            id_check: None,
+            history: None,
         };
         let (prompt, caller) = match self.read_prompt(request, engines).await {
             Ok(found) => found,
@@ -234,34 +279,22 @@ impl Pipeline {
             Coverage::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() || engines.kind() == EngineKind::Other {
             Coverage::Blind(BlindReason::NotIndexed)
-        } else if let Some(known) = self.known_media(request, engines, &prepared, &prompt) {
-            counted = known.counted_part();
-            prepared.media_credit = known.credit;
-            prepared.add_rendered(Rendered::KnownPrefix(known.prefix), &prompt)
+        } else if let Some((known, check)) = self.known_media(request, engines, &prepared, &prompt)
+        {
+            // The tokens of media cannot be estimated from their bytes.
+            counted = CountedPart {
+                bytes: known.text_bytes,
+                tokens: known.hashes.len() as u64 * u64::from(known.block_size),
+            };
+            prepared.id_check = Some(check);
+            prepared.add_rendered(Rendered::KnownPrefix(known), &prompt)
         } else if let Some(outcome) =
             outcome_without_rendering(request, &prompt, engines, self.options.short_prompt_bytes)
         {
             outcome
         } else {
-            let credentials = request.credentials.clone();
-            let affinity = self.conversations.affinity(
-                caller,
-                request.session,
-                &prompt,
-                prepared.tokens,
-                counted,
-            );
-            let job = RenderJob {
-                request: Arc::clone(&prompt),
-                credentials,
-                scope: caller.scope,
-                hashing: prepared.hashing,
-                length_limits: engines.length_limits(request, prepared.length),
-                rejected_above: rejected_above(request, engines),
-                unseen_branch: affinity.unseen_branch,
-            };
-            let renderers = engines.for_rendering(request, prepared.length);
-            prepared.add_rendered(self.rendering.render(job, &renderers).await, &prompt)
+            self.render_text(request, engines, caller, &prompt, &mut prepared)
+                .await
         };
         let mut prepared = prepared.limited(request, engines);
         prepared.turn = self.begin_turn(request, engines, &prepared, &prompt);
@@ -285,29 +318,85 @@ impl Pipeline {
         prepared
     }
 
-    /// Returns the request's known prefix if it includes an image. Renders new images in the
-    /// background, for later requests.
+    /// Adds the text before the first image to the query, and returns the outcome.
+    async fn render_text(
+        &self,
+        request: &ClientRequest,
+        engines: &EligibleEngines,
+        caller: Caller,
+        prompt: &Arc<PromptRequest>,
+        prepared: &mut PreparedPrompt,
+    ) -> Coverage {
+        // Token ids that the client has sent are always the engine's prompt.
+        if prompt.bytes_to_render().is_some() {
+            prepared.id_check = self.begin_check(request, caller, IdKind::Text);
+            if prepared.id_check.is_none() {
+                return Coverage::Blind(BlindReason::WrongTokenIds);
+            }
+        }
+        let affinity = self.conversations.affinity(
+            caller,
+            request.session,
+            prompt,
+            prepared.tokens,
+            CountedPart::default(),
+        );
+        let job = RenderJob {
+            request: Arc::clone(prompt),
+            credentials: request.credentials.clone(),
+            scope: caller.scope,
+            hashing: prepared.hashing,
+            length_limits: engines.length_limits(request, prepared.length),
+            rejected_above: rejected_above(request, engines),
+            unseen_branch: affinity.unseen_branch,
+            id_check: prepared.id_check.clone(),
+        };
+        let renderers = engines.for_rendering(request, prepared.length);
+        let rendered = self.rendering.render(job, &renderers).await;
+        prepared.add_rendered(rendered, prompt)
+    }
+
+    /// Begins the check of a request's ids; `None` while their matching is paused.
+    fn begin_check(
+        &self,
+        request: &ClientRequest,
+        caller: Caller,
+        ids: IdKind,
+    ) -> Option<Arc<IdCheck>> {
+        self.rendering.begin_check(CreditKey {
+            scope: caller.scope,
+            client: request.client.clone(),
+            api: request.api.ok()?,
+            ids,
+        })
+    }
+
+    /// Returns the request's known prefix if it includes an image, with the check of its hashes.
+    /// Renders new images in the background, for later requests.
     fn known_media(
         &self,
         request: &ClientRequest,
         engines: &EligibleEngines,
         prepared: &PreparedPrompt,
         prompt: &Arc<PromptRequest>,
-    ) -> Option<KnownMedia> {
+    ) -> Option<(KnownPrefix, Arc<IdCheck>)> {
         if !prompt.outline.has_embedded_media() {
             return None;
         }
+        let caller = prepared.caller?;
+        let check = self.begin_check(request, caller, IdKind::Media)?;
         let job = MediaJob {
             prompt: Arc::clone(prompt),
             api: request.api.ok()?,
             body: request.body.clone()?,
             body_bytes: request.body_bytes,
             credentials: request.credentials.clone(),
-            scope: prepared.caller?.scope,
+            scope: caller.scope,
             hashing: prepared.hashing?,
         };
         let renderers = engines.for_rendering(request, prepared.length);
-        self.rendering.known_media(job, &renderers)
+        let known = self.rendering.known_media(job, &renderers)?;
+        Some((known, check))
     }
 
     /// Begins a conversation turn, if the request contains the full message history.

@@ -5,6 +5,7 @@ use kvindex_testkit::engine::{IntoResponse, Json, Request, Response};
 use kvindex_testkit::http;
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
+use std::future::ready;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
@@ -92,6 +93,25 @@ async fn post_and_render(rig: &Rig, key: &str, request: &Value) -> http::Respons
     reply
 }
 
+/// Sends two turns about a new image, and returns the second reply.
+async fn second_turn(rig: &Rig, name: usize) -> http::Response {
+    let image = embedded(&name.to_string());
+    post_and_render(rig, KEY, &conversation(&image, 1)).await;
+    post_and_render(rig, KEY, &conversation(&image, 2)).await
+}
+
+/// Makes the engines report this cache hit for every request.
+fn report_cached_tokens(rig: &Rig, tokens: usize) {
+    for worker in &rig.engines {
+        let address = worker.address.clone();
+        worker.engine.answer_with(MESSAGES, move |_: Request| {
+            let usage = json!({"input_tokens": 10, "cache_read_input_tokens": tokens});
+            let answer = Json(json!({"usage": usage}));
+            ready(([(ENGINE, address.clone())], answer).into_response())
+        });
+    }
+}
+
 fn reason(reply: &http::Response) -> &str {
     reply.header("x-kvindex-outcome-reason")
 }
@@ -165,14 +185,25 @@ async fn image_behind_a_url_is_not_downloaded_for_a_match() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn evicted_images_do_not_pause_matching() {
+    let rig = start(Front::Router).await;
+    report_cached_tokens(&rig, 0);
+    for name in 0..10 {
+        assert_eq!(reason(&second_turn(&rig, name).await), "known_prefix");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn conversation_stays_at_its_engine_once_its_hashes_have_proved_wrong() {
     let rig = start(Front::Router).await;
-    // The index has none of the rendered hashes, so each second turn misses.
-    for data in ["A", "B", "C", "D"] {
-        post_and_render(&rig, KEY, &conversation(&embedded(data), 1)).await;
-        let second = post_and_render(&rig, KEY, &conversation(&embedded(data), 2)).await;
-        assert_eq!(reason(&second), "known_prefix", "{data}");
-    }
+    // The engines reuse each image, but the index has none of the rendered hashes.
+    report_cached_tokens(&rig, IMAGE_TOKENS);
+    let mut name = 0;
+    wait::until("matching is paused", async || {
+        name += 1;
+        reason(&second_turn(&rig, name).await) == "multimodal"
+    })
+    .await;
     let calls = render_calls(&rig).len();
     let first = post_and_render(&rig, KEY, &conversation(&embedded("E"), 1)).await;
     for turns in 2..=4 {

@@ -30,3 +30,4 @@ mod traffic;
 mod transfer_options;
 mod unlisted_names;
 mod worker;
+mod wrong_ids;

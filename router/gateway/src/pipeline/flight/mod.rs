@@ -25,6 +25,7 @@ use super::conversations::{Affinity, Destination};
 use super::conversations::{RankKnowledge, TurnAttempt};
 use super::model_names::RequestedName;
 use super::prompt::PreparedPrompt;
+use super::rendering::{HistoryMatch, IdCheck, ServedPrompt};
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
 use crate::fleet::{
@@ -89,6 +90,11 @@ pub(crate) struct InFlight {
     /// Whether the response's id, which later requests may refer to, has yet to be seen.
     awaits_id: bool,
     turn: Option<TurnAttempt>,
+    /// Receives the engine's token counts. `None` if they cannot be compared with the query.
+    id_check: Option<Arc<IdCheck>>,
+    /// The match of the conversation's earlier turns; `None` if another engine than the chosen one
+    /// may compute the prompt.
+    history: Option<HistoryMatch>,
 }
 
 /// Routing state that is remembered only if an engine accepts the request.
@@ -188,6 +194,18 @@ impl InFlight {
         }
         record.add_attempt(plan.responder().address());
         record.set_worker(&plan.responder().engine.worker);
+        let is_rank_known = !first.engine.has_ranks() || is_direct && first.rank.is_some();
+        // The usage of several sequences may be their sum.
+        let id_check = if request.computes && request.demand.sequences == 1 {
+            matched.id_check()
+        } else {
+            None
+        };
+        let history = if is_rank_known {
+            matched.history_match(route)
+        } else {
+            None
+        };
         Self {
             pipeline: Arc::clone(pipeline),
             record,
@@ -207,7 +225,7 @@ impl InFlight {
                 prefill: (first.address().to_owned(), first.rank),
             }),
             reservations: Some(reservations),
-            is_rank_known: !first.engine.has_ranks() || is_direct && first.rank.is_some(),
+            is_rank_known,
             response: ResponseReader::default(),
             usage: None,
             has_last_event: false,
@@ -222,6 +240,8 @@ impl InFlight {
             prefill_usage: None,
             awaits_id: request.api == Ok(Api::Responses),
             turn: TurnAttempt::along(route, matched),
+            id_check,
+            history,
         }
     }
 
@@ -437,6 +457,7 @@ impl InFlight {
         self.has_ended = true;
         self.record_usage();
         self.record_loss();
+        self.check_ids();
         self.record.end(end);
         self.end_attempt(end, false);
     }
@@ -515,6 +536,7 @@ impl InFlight {
             stage.load.set_blame_for_silence(Blame::Shared);
         }
         self.is_rank_known = !engine.has_ranks();
+        self.history = None;
         if let Some(source) = &mut self.usage_source {
             *source = Arc::clone(engine);
         }
@@ -620,6 +642,22 @@ impl InFlight {
         if let Some(loss) = self.turn.take().and_then(|turn| turn.end(usage, rank)) {
             self.record.set_loss(loss);
         }
+    }
+
+    /// Passes the engine's counts to the check of the prompt's ids. Must run after `record_usage`.
+    fn check_ids(&mut self) {
+        let (Some(check), Some(usage)) = (self.id_check.take(), self.usage) else {
+            return;
+        };
+        if !usage.is_final {
+            return;
+        }
+        check.record_served(ServedPrompt {
+            history: self.history,
+            // No prompt is empty, so 0 is a placeholder.
+            prompt_tokens: usage.tokens.filter(|tokens| *tokens > 0),
+            cached_tokens: usage.cached,
+        });
     }
 
     /// Ends a served request's reservation, and reports its usage for the hit statistics.

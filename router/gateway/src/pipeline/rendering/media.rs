@@ -22,10 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-use super::media_credit::MediaCredit;
 use super::{CALL_OVERHEAD, OVERTIME, OpenCall, Rendering, Tokenizer};
 use crate::pipeline::candidates::EligibleEngines;
-use crate::pipeline::conversations::CountedPart;
 use crate::prompt_memory::{BlockHashing, KnownPrefix};
 
 /// Maximum concurrent media render calls per engine. Each may delay the engine's own requests, but
@@ -49,30 +47,9 @@ pub(in crate::pipeline) struct MediaJob {
     pub(in crate::pipeline) hashing: BlockHashing,
 }
 
-/// A known prefix that includes media.
-#[derive(Debug)]
-pub(in crate::pipeline) struct KnownMedia {
-    pub(in crate::pipeline) prefix: KnownPrefix,
-    /// Tracks whether the caller's rendered media hashes equal the engines'. `None` in a
-    /// conversation's first turn, whose match cannot show that.
-    pub(in crate::pipeline) credit: Option<Arc<MediaCredit>>,
-}
-
 /// A media render call in progress. It never counts as overdue, because its duration depends on the
 /// client's images.
 struct MediaCall(OpenCall);
-
-impl KnownMedia {
-    /// Returns the prefix's size in both text bytes and tokens, because the tokens of its media
-    /// cannot be estimated from bytes.
-    pub(in crate::pipeline) fn counted_part(&self) -> CountedPart {
-        let prefix = &self.prefix;
-        CountedPart {
-            bytes: prefix.text_bytes,
-            tokens: prefix.hashes.len() as u64 * u64::from(prefix.block_size),
-        }
-    }
-}
 
 impl Rendering {
     /// Returns the request's known prefix if it includes media. Renders the request in the
@@ -81,19 +58,13 @@ impl Rendering {
         self: &Arc<Self>,
         job: MediaJob,
         engines: &EligibleEngines,
-    ) -> Option<KnownMedia> {
-        if !job.hashing.covers_media() || self.media_credits.is_paused(job.scope) {
+    ) -> Option<KnownPrefix> {
+        if !job.hashing.covers_media() {
             return None;
         }
         let outline = &job.prompt.outline;
-        let prefix = self.memory.recall_media(job.scope, outline, job.hashing);
-        let known = prefix.map(|prefix| KnownMedia {
-            prefix,
-            credit: outline
-                .has_history
-                .then(|| self.media_credits.get_or_create(job.scope)),
-        });
-        let is_current = |known: &KnownMedia| known.prefix.render_time == RenderTime::Never;
+        let known = self.memory.recall_media(job.scope, outline, job.hashing);
+        let is_current = |known: &KnownPrefix| known.render_time == RenderTime::Never;
         if !known.as_ref().is_some_and(is_current) && job.body_bytes <= MAX_MEDIA_REQUEST_BYTES {
             self.spawn_media(job, engines);
         }

@@ -8,10 +8,12 @@
 //! cached.
 //!
 //! These rules apply to the text before a prompt's first image. `media.rs` renders the rest in the
-//! background.
+//! background. `id_check.rs` and `id_credit.rs` pause matching for a caller whose prompts are
+//! rendered wrongly.
 
+mod id_check;
+mod id_credit;
 mod media;
-mod media_credit;
 mod token_queries;
 
 use axum::http::HeaderMap;
@@ -34,9 +36,10 @@ use crate::budget::Budget;
 use crate::fleet::{Engine, LiveState};
 use crate::prompt_memory::{BlockHashing, KnownPrefix, PromptMemory, Renewal};
 use crate::records::BlindReason;
-pub(super) use media::{KnownMedia, MediaJob};
-pub(super) use media_credit::MediaCredit;
-use media_credit::MediaCredits;
+pub(super) use id_check::{HistoryMatch, IdCheck, ServedPrompt};
+use id_credit::IdCredits;
+pub(super) use id_credit::{CreditKey, IdKind};
+pub(super) use media::MediaJob;
 pub(super) use token_queries::TokenQueries;
 
 /// Prompt size that a healthy engine renders within the deadline. Only calls up to this size can
@@ -79,6 +82,8 @@ pub(super) struct RenderJob {
     /// Length in bytes of the text before a conversation branch, if this replica does not know the
     /// branch's engine.
     pub(super) unseen_branch: Option<usize>,
+    /// Receives the number of token ids. `None` if no engine renders the request.
+    pub(super) id_check: Option<Arc<IdCheck>>,
 }
 
 impl RenderJob {
@@ -121,7 +126,7 @@ pub(super) struct Rendering {
     timeout: Duration,
     service: Option<Tokenizer>,
     pub(super) token_queries: TokenQueries,
-    media_credits: MediaCredits,
+    id_credits: IdCredits,
     /// Throttles the warning about engines that fail to render media.
     media_problems: LogThrottle,
 }
@@ -157,9 +162,14 @@ impl Rendering {
             timeout: options.tokenize_timeout,
             service: options.render_service.clone().map(service),
             token_queries: TokenQueries::default(),
-            media_credits: MediaCredits::default(),
+            id_credits: IdCredits::default(),
             media_problems: LogThrottle::default(),
         })
+    }
+
+    /// Begins the check of a request's ids; `None` while matching is paused for `key`.
+    pub(super) fn begin_check(&self, key: CreditKey) -> Option<Arc<IdCheck>> {
+        self.id_credits.unless_paused(key).map(IdCheck::new)
     }
 
     /// Returns a prompt's token ids or known prefix, waiting at most until the render deadline.
@@ -305,6 +315,11 @@ impl Rendering {
             }
             (result, _) => result?,
         };
+        if let Some(check) = &job.id_check
+            && job.request.partial.is_none()
+        {
+            check.record_rendered(ids.len() as u64 / 4);
+        }
         if let Some(hashing) = job.hashing {
             large_work::run(ids.len(), || {
                 self.memory.remember(job.scope, &job.request, &ids, hashing);
