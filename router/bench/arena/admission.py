@@ -20,7 +20,7 @@ from router.bench.arena.routers import PEERS, VLLM_ROUTER, Kvindex, SglangFork
 from router.bench.arena.runs import (
     Counter,
     CpuTicks,
-    wait_until_all_engines_are_used,
+    start_with_empty_caches,
     with_range,
 )
 
@@ -82,10 +82,7 @@ def measure(name, seed, engines):
     """Runs all agents through one router. Times are in seconds."""
     router = ROUTERS[name]
     with processes.scope("admission/" + re.sub(r"\W+", "-", f"{name} {seed}")):
-        addresses = router.start(engines, LOAD.fleet)
-        wait_until_all_engines_are_used(addresses, engines)
-        for engine in engines:
-            engine.clear_cache()
+        addresses = start_with_empty_caches(router, engines, LOAD.fleet)
         prompt_tokens = Counter(engines, "prompt_tokens_total")
         cached_tokens = Counter(engines, "prompt_tokens_cached_total")
         ticks_before = CpuTicks.read()

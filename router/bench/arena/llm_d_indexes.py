@@ -9,7 +9,6 @@ command resumes after an interruption.
 
 import argparse
 import os
-import re
 import sys
 from dataclasses import replace
 
@@ -53,7 +52,7 @@ ROUTERS = {
 def measure(case, engines):
     """Runs a case. Returns the figures of each phase, and how busy the machine was in the busier one."""
     router = ROUTERS[case.router]
-    with processes.scope("llm-d-indexes/" + re.sub(r"\W+", "-", str(case))):
+    with processes.scope(f"llm-d-indexes/{case.folder_name}"):
         run = Run(case, router, engines)
         cached_tokens = Counter(engines, "prompt_tokens_cached_total")
         run.play(WARM_UP)
@@ -127,10 +126,6 @@ def main():
 
     runs = Runs(options.runs, conditions)
 
-    def is_due(case):
-        run = runs.get(case)
-        return run is None or (options.repeat_disturbed and is_disturbed(run))
-
     cases = [
         Case(load, router, seed)
         for seed in options.seeds
@@ -138,7 +133,7 @@ def main():
         for router in ROUTERS
     ]
     processes.isolate_network()
-    measure_all([case for case in cases if is_due(case)], runs)
+    measure_all(runs.due(cases, options.repeat_disturbed), runs)
     print_summary(runs, cases, options.seeds)
 
 

@@ -17,6 +17,8 @@ RAMP_SECONDS = 8
 # A router with admission may hold a request for minutes without sending anything.
 SILENCE_SECONDS = 900
 RETRY_SECONDS = 1
+# The batches of KV events that an engine keeps for a replay.
+REPLAY_STEPS = 100
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,7 @@ class Fleet:
         ]
         env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1} | FASTOKENS_ENV
         # llm-d reads the model's name from the topic.
-        publisher = {"buffer_steps": 100, "topic": f"kv@engine@{MODEL}"}
+        publisher = {"buffer_steps": REPLAY_STEPS, "topic": f"kv@engine@{MODEL}"}
         events = {"has_events": self.has_events, "events": publisher}
         kind = VllmWithModel if self.has_model else Vllm
         engines = [kind(*flags, **events, env=env) for _ in range(self.engines)]
@@ -60,6 +62,13 @@ class Fleet:
             # The first request of an engine is slow.
             ask_briefly(engine.address)
         return engines
+
+
+def set_speed(engines, step_seconds, token_seconds):
+    """Lets a step of each engine take `step_seconds`, plus `token_seconds` for each of its tokens."""
+    for engine in engines:
+        engine.set_step_seconds(step_seconds)
+        engine.set_token_seconds(token_seconds)
 
 
 @dataclass(frozen=True)
@@ -81,9 +90,7 @@ class Load:
     step_seconds: float = 0.025
 
     def set_speed(self, engines):
-        for engine in engines:
-            engine.set_step_seconds(self.step_seconds)
-            engine.set_token_seconds(1 / self.tokens_per_second)
+        set_speed(engines, self.step_seconds, 1 / self.tokens_per_second)
 
     def requests(self, seed, script):
         """Yields a client's requests as the number of the conversation and its messages. The client appends each answer."""
@@ -183,6 +190,12 @@ class Answer:
     prompt_tokens: int
     # None if the router does not pass it on.
     cached_tokens: int | None
+
+
+def hit_rate(answers):
+    """Returns the share of the prompts' tokens that were cached."""
+    cached = sum(answer.cached_tokens for answer in answers)
+    return cached / sum(answer.prompt_tokens for answer in answers)
 
 
 class Refused(Exception):

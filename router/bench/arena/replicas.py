@@ -12,7 +12,6 @@ same clients. Each run is added to a file when it ends, so the same command resu
 import argparse
 import os
 import random
-import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -22,7 +21,13 @@ from statistics import mean
 from bench.report import print_results
 from rig import processes, tools
 from router.bench.arena import loads
-from router.bench.arena.loads import Client, Fleet, SharedDocuments, ask_briefly
+from router.bench.arena.loads import (
+    Client,
+    Fleet,
+    SharedDocuments,
+    ask_briefly,
+    hit_rate,
+)
 from router.bench.arena.routers import (
     KEY_HEADER,
     PEERS,
@@ -41,6 +46,7 @@ from router.bench.arena.runs import (
     interval,
     is_disturbed,
     mean_interval,
+    start_with_empty_caches,
     verdict,
     wait_until_all_engines_are_used,
     with_interval,
@@ -148,6 +154,38 @@ ENTRIES = {
 }
 
 
+class Clients:
+    """All clients of a load. `headers_for` returns a request's headers, from its session id and its messages."""
+
+    def __init__(self, load, seed, headers_for):
+        self._load = load
+        self._seed = seed
+        self._headers = headers_for
+        self._clients = [Client(load, seed, number) for number in range(load.clients)]
+
+    def send(self, phase, addresses, engines=()):
+        """Returns the answers that came through the router at `addresses`. Only a bypass needs `engines`."""
+        numbers = count()
+
+        def converse(client_number, client):
+            destinations = random.Random(f"{self._seed} {phase.name} {client_number}")
+            answers = []
+            client.wait_for_start(mean(self._load.pause_seconds))
+            while next(numbers) < phase.requests:
+                if destinations.random() < phase.bypass:
+                    engine = destinations.choice(engines)
+                    client.ask(engine.address, self._headers)
+                else:
+                    replica = destinations.choice(addresses)
+                    answers.append(client.ask(replica, self._headers))
+                client.pause()
+            return answers
+
+        with ThreadPoolExecutor(len(self._clients)) as pool:
+            by_client = pool.map(converse, count(), self._clients)
+            return [answer for answers in by_client for answer in answers]
+
+
 class Run:
     """The clients of a case, and its router. Starts the router in the current scope."""
 
@@ -156,13 +194,9 @@ class Run:
         self._router = router
         self._engines = engines
         self._names_sessions = case.load != DOCUMENTS
-        self._seed = case.seed
-        numbers = range(self._load.clients)
-        self._clients = [Client(self._load, case.seed, number) for number in numbers]
+        self._clients = Clients(self._load, case.seed, self._headers)
         self._load.set_speed(engines)
-        self._use(self._router.start(engines, self._load.fleet))
-        for engine in engines:
-            engine.clear_cache()
+        self.addresses = start_with_empty_caches(router, engines, self._load.fleet)
 
     def play(self, phase):
         """Sends the requests of a phase, and returns its figures. Times are in seconds."""
@@ -173,52 +207,26 @@ class Run:
         requests = Counter(self._engines, "request_success_total")
         prompt_tokens = Counter(self._engines, "prompt_tokens_total")
         cached_tokens = Counter(self._engines, "prompt_tokens_cached_total")
-        answers = self._send(phase)
+        answers = self._clients.send(phase, self.addresses, self._engines)
         tokens = zip(prompt_tokens.growth(), cached_tokens.growth(), strict=True)
         computed = [prompt - cached for prompt, cached in tokens]
         served = requests.growth()
-        hits = sum(answer.cached_tokens for answer in answers)
         return {
-            "hit_rate": hits / sum(answer.prompt_tokens for answer in answers),
+            "hit_rate": hit_rate(answers),
             "ttft": mean(answer.first_token - answer.sent for answer in answers),
             "balance": max(computed) / mean(computed),
             "idlest": min(served) / sum(served),
         }
 
-    def _send(self, phase):
-        """Returns the answers that came through the router."""
-        numbers = count()
-
-        def converse(client_number, client):
-            destinations = random.Random(f"{self._seed} {phase.name} {client_number}")
-            answers = []
-            client.wait_for_start(mean(self._load.pause_seconds))
-            while next(numbers) < phase.requests:
-                if destinations.random() < phase.bypass:
-                    engine = destinations.choice(self._engines)
-                    client.ask(engine.address, self._headers)
-                else:
-                    replica = destinations.choice(self.addresses)
-                    answers.append(client.ask(replica, self._headers))
-                client.pause()
-            return answers
-
-        with ThreadPoolExecutor(len(self._clients)) as pool:
-            by_client = pool.map(converse, count(), self._clients)
-            return [answer for answers in by_client for answer in answers]
-
     def _headers(self, session, messages):
         session_id = {KEY_HEADER: session} if self._names_sessions else {}
         return session_id | self._router.headers(messages)
 
-    def _use(self, addresses):
-        self.addresses = addresses
-        wait_until_all_engines_are_used(addresses, self._engines)
-
     def restart_routers(self):
         """Replaces all replicas. The engines keep their caches."""
         fleet = self._load.fleet
-        self._use(self._router.restart(self.addresses, self._engines, fleet))
+        self.addresses = self._router.restart(self.addresses, self._engines, fleet)
+        wait_until_all_engines_are_used(self.addresses, self._engines)
 
     def _restart_engine(self):
         engine = self._engines[-1]
@@ -232,7 +240,7 @@ class Run:
 
 def measure(case, entry, engines):
     """Runs a case. Returns the figures of each phase, and how busy the machine was in the steady one."""
-    with processes.scope("replicas/" + re.sub(r"\W+", "-", str(case))):
+    with processes.scope(f"replicas/{case.folder_name}"):
         run = Run(case, entry.router, engines)
         run.play(WARM_UP)
         ticks_before = CpuTicks.read()
@@ -383,12 +391,8 @@ def main():
 
     runs = Runs(options.runs, conditions)
 
-    def is_due(case):
-        run = runs.get(case)
-        return run is None or (options.repeat_disturbed and is_disturbed(run))
-
     processes.isolate_network()
-    measure_all([case for case in cases if is_due(case)], runs)
+    measure_all(runs.due(cases, options.repeat_disturbed), runs)
     print_summary(runs, cases, options.seeds)
 
 

@@ -4,6 +4,7 @@ import hashlib
 import json
 import math
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,7 +16,9 @@ from rig.processes import until
 from router.bench.arena.loads import ask_briefly
 
 # The factors of Student's t for an interval of 95 %, by the number of seeds. More seeds use the last one.
-T_FACTORS = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 7: 2.45, 8: 2.36}
+T_FACTORS = dict(
+    enumerate([12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23, 2.20], 2)
+)
 # A run is disturbed if other programs use a larger share of the machine. An idle one has a few percent.
 DISTURBED_SHARE = 0.1
 
@@ -29,12 +32,27 @@ class Case:
     def __str__(self):
         return f"{self.load}; {self.router}; seed {self.seed}"
 
+    @property
+    def folder_name(self):
+        return re.sub(r"\W+", "-", str(self))
+
+
+def rotated(routers, turn):
+    """Returns the routers in their order for a turn. Each goes first in turn, so a drift of the machine favours none."""
+    first = turn % len(routers)
+    return routers[first:] + routers[:first]
+
 
 def add_run_arguments(parser, seeds, file_name):
     """Adds the flags that choose the seeds, and the finished runs to keep."""
     parser.add_argument(
         "--seeds", nargs="+", type=int, default=seeds, help="default: %(default)s"
     )
+    add_file_arguments(parser, file_name)
+
+
+def add_file_arguments(parser, file_name):
+    """Adds the flags that choose the finished runs to keep."""
     parser.add_argument(
         "--runs",
         type=Path,
@@ -62,6 +80,15 @@ class Runs:
 
     def get(self, case):
         return self.by_key.get(self._key(case))
+
+    def due(self, cases, repeat_disturbed):
+        """Returns the cases that must still be measured."""
+
+        def is_due(case):
+            run = self.get(case)
+            return run is None or (repeat_disturbed and is_disturbed(run))
+
+        return [case for case in cases if is_due(case)]
 
     def add(self, case, figures):
         run = {**vars(case), **figures, "key": self._key(case)}
@@ -135,6 +162,15 @@ def wait_until_all_engines_are_used(addresses, engines):
         return all(requests.growth())
 
     until("the router has used every engine", has_used_all)
+
+
+def start_with_empty_caches(router, engines, fleet):
+    """Starts a router in the current scope, clears the engines' caches, and returns the addresses of its replicas."""
+    addresses = router.start(engines, fleet)
+    wait_until_all_engines_are_used(addresses, engines)
+    for engine in engines:
+        engine.clear_cache()
+    return addresses
 
 
 def is_disturbed(run):

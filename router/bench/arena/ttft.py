@@ -13,7 +13,6 @@ the same command resumes after an interruption, and measures only kvindex again 
 
 import argparse
 import os
-import re
 import sys
 from itertools import accumulate
 from statistics import geometric_mean, mean
@@ -30,8 +29,9 @@ from router.bench.arena.runs import (
     add_run_arguments,
     interval,
     is_disturbed,
+    rotated,
+    start_with_empty_caches,
     verdict,
-    wait_until_all_engines_are_used,
     with_interval,
     with_range,
 )
@@ -59,12 +59,11 @@ def routers_for(load, options):
 
 
 def plan(options):
-    """Yields all cases. The routers take turns to go first, so that a drift of the machine favours none of them."""
+    """Yields all cases."""
     for load in options.loads:
         routers = routers_for(load, options)
         for turn, seed in enumerate(options.seeds):
-            first = turn % len(routers)
-            for router in routers[first:] + routers[:first]:
+            for router in rotated(routers, turn):
                 yield Case(load, router, seed)
 
 
@@ -74,11 +73,8 @@ def measure(case, engines):
     router = ROUTERS[case.router]
     if not load.fleet.has_model:
         load.set_speed(engines)
-    with processes.scope("arena/" + re.sub(r"\W+", "-", str(case))):
-        addresses = router.start(engines, load.fleet)
-        wait_until_all_engines_are_used(addresses, engines)
-        for engine in engines:
-            engine.clear_cache()
+    with processes.scope(f"arena/{case.folder_name}"):
+        addresses = start_with_empty_caches(router, engines, load.fleet)
         requests = Counter(engines, "request_success_total")
         prompt_tokens = Counter(engines, "prompt_tokens_total")
         cached_tokens = Counter(engines, "prompt_tokens_cached_total")
@@ -272,12 +268,8 @@ def main():
 
     runs = Runs(options.runs, conditions)
 
-    def is_due(case):
-        run = runs.get(case)
-        return run is None or (options.repeat_disturbed and is_disturbed(run))
-
     processes.isolate_network()
-    measure_all(filter(is_due, cases), runs)
+    measure_all(runs.due(cases, options.repeat_disturbed), runs)
     print_summary(runs, options)
 
 
