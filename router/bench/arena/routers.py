@@ -63,15 +63,29 @@ def file_digest(path):
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def start_node(engines, has_disk=False):
-    """Starts a node that follows the engines. With `has_disk`, it continues where the scope's last node ended."""
+# Maps the folder of each scope to its latest node.
+_nodes = {}
+
+
+def start_node(engines, has_disk=False, gets_events=True):
+    """Starts a node that follows the engines. With `has_disk`, it continues where the scope's last node ended.
+
+    Without `gets_events`, the node subscribes to unused ports. Engines that publish events can then serve both cases.
+    """
     data = processes.folder() / "data"
     is_restart = data.exists()
     node = Node("--data-dir", data) if has_disk else Node()
     if not is_restart:
         for engine in engines:
-            engine.register(node)
+            unused_port = None if gets_events else next(ports)
+            engine.register(node, unused_port, replay=False)
+    _nodes[processes.folder()] = node
     return node
+
+
+def current_node():
+    """Returns the node of the current scope, or None if its router has none."""
+    return _nodes.get(processes.folder())
 
 
 @dataclass(frozen=True)
@@ -81,12 +95,13 @@ class Kvindex(Router):
     flags: str = ""
     replicas: int = 1
     has_disk: bool = False
+    gets_events: bool = True
 
     def install(self):
         return file_digest(KVINDEX)
 
     def start(self, engines, fleet):
-        node = start_node(engines, self.has_disk)
+        node = start_node(engines, self.has_disk, self.gets_events)
         flags = self.flags.split()
         routers = [gateway.Router(node, *flags) for _ in range(self.replicas)]
         for router in routers:
