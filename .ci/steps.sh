@@ -59,9 +59,10 @@ generate_protocol() {
 check_types() {
     local folder
     folder="$(testing/e2e/python -m rig.tools install mypy)"
-    testing/e2e/python -c 'import sys; sys.path.append(sys.argv.pop(1)); from mypy.main import main; main()' "$folder" \
+    MYPYPATH=.ci:testing/e2e testing/e2e/python -c 'import sys; sys.path.append(sys.argv.pop(1)); from mypy.main import main; main()' "$folder" \
         --strict --allow-untyped-calls --follow-imports=silent --ignore-missing-imports --cache-dir=target/mypy \
-        .ci/released.py testing/e2e/rig/stored.py
+        --explicit-package-bases .ci/released.py testing/e2e/rig/stored.py \
+        router/bench/arena/{paired,traced}.py testing/e2e/test_arena.py
 }
 
 run_e2e_file() {

@@ -1,8 +1,12 @@
-"""`kvindex bench` on two vLLM servers that compute a real model. Asserts on tokens, because times depend on the machine."""
+"""`kvindex bench` on two vLLM servers that compute a real model, and the arena's paired runs in their smoke mode.
+
+Asserts on tokens, because times depend on the machine.
+"""
 
 import json
 
 import pytest
+from test_arena import paired, routers, write_trace
 
 from rig import KVINDEX, processes, tools
 from rig.engines import CHAT, FASTOKENS_ENV, MODEL, VllmWithModel
@@ -16,6 +20,20 @@ def engines(module_scope):
     with processes.within(module_scope):
         started = VllmWithModel(), VllmWithModel(env=FASTOKENS_ENV)
         return [engine.wait_until_ready() for engine in started]
+
+
+# This test comes first, so that its four engines end before the module's engines start.
+@pytest.mark.needs(tools.MODEL_FILES, routers.HAPROXY)
+def test_the_arena_s_paired_runs(folder, own_network, capsys):
+    trace = write_trace(folder / "trace.jsonl.gz")
+    paired.main(["--smoke", "--trace", str(trace), "--also", "example"])
+    results = json.loads(capsys.readouterr().out)
+    assert results["conditions"]["runs"] == 5
+    for load in "tight", "long":
+        assert results["tables"][f"{load}: ratios"]
+        for row in results["tables"][f"{load}: routers"]:
+            assert row["hit rate, %"] > 0
+            assert row["router CPU per request, ms"] > 0
 
 
 def test_model_answers_from_its_cached_kv(engines):
