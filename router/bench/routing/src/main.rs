@@ -13,7 +13,7 @@ use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
 use kvindex_routing_bench::tables::pulls::traces::TraceOptions;
 use kvindex_routing_bench::tables::{
-    Bench, admission, capacity, cells, faults, joining, no_events, no_node, pulls, saturation,
+    Bench, admission, capacity, cells, events, faults, joining, no_events, no_node, pulls, saturation,
     scenarios, variations,
 };
 use kvindex_routing_bench::trace::Trace;
@@ -78,6 +78,15 @@ enum Command {
         /// Numbers of engines, with commas between them. Above 32, only traces with sessions and
         /// the first seed run
         #[arg(long, value_delimiter = ',', default_values_t = [8, 32, 128], value_parser = engine_count(2))]
+        engines: Vec<usize>,
+        /// Seeds of the arrivals, as FIRST-LAST. Tune only on seeds below 1000
+        #[arg(long, default_value = "1-3", value_parser = parse_seeds)]
+        seeds: RangeInclusive<u64>,
+    },
+    /// Compares the TTFT of agents with events, without them, and behind a sticky table
+    Events {
+        /// Numbers of engines, with commas between them
+        #[arg(long, value_delimiter = ',', default_values_t = [8, 32], value_parser = engine_count(2))]
         engines: Vec<usize>,
         /// Seeds of the arrivals, as FIRST-LAST. Tune only on seeds below 1000
         #[arg(long, default_value = "1-3", value_parser = parse_seeds)]
@@ -329,6 +338,12 @@ fn main() -> anyhow::Result<()> {
         Command::Capacity { engines, seeds } => {
             require_traces(&traces)?;
             let mut results = capacity::compare(&bench, &traces, &engines, seeds.clone());
+            results.conditions.set("seeds", describe_seeds(&seeds));
+            results
+        }
+        Command::Events { engines, seeds } => {
+            require_traces(&traces)?;
+            let mut results = events::compare(&bench, &traces, &engines, seeds.clone());
             results.conditions.set("seeds", describe_seeds(&seeds));
             results
         }

@@ -46,6 +46,8 @@ pub(crate) struct Conditions {
     pub(crate) usage: Usage,
     /// The cache size that an engine reports ÷ the tokens that fit into it.
     pub(crate) reported_cache: Option<f64>,
+    /// Whether an engine with a host tier reports its size.
+    pub(crate) reports_host_size: bool,
     /// Age of a scrape in seconds, when the scheduler gets it.
     pub(crate) scrape_age_s: f64,
     /// Seconds from an event to the index.
@@ -65,6 +67,7 @@ impl Default for Conditions {
             telemetry: Telemetry::RequestsAndMemory,
             usage: Usage::WithCachedTokens,
             reported_cache: Some(1.0),
+            reports_host_size: true,
             scrape_age_s: 0.1,
             event_lag_s: EVENT_LAG_S,
             report_s: 0.001,

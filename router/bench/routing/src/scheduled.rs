@@ -149,7 +149,9 @@ impl<'a> ScheduledRouter<'a> {
             let reported =
                 reported_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
             let host_tier = member.spec.host_tier;
-            let host_tokens = host_tier.map(|tier| tier.blocks as u64 * member.spec.block_tokens);
+            let host_tokens = host_tier
+                .filter(|_| self.scenario.conditions.reports_host_size)
+                .map(|tier| tier.blocks as u64 * member.spec.block_tokens);
             let peer_tier = host_tier.map(|_| PeerTier::new("all"));
             for scheduler in &mut self.schedulers {
                 let engine = scheduler.add_engine(world.time());

@@ -21,7 +21,7 @@ const ENGINES_PER_COPY: usize = 8;
 /// and have more samples.
 const MAX_SMALL_FLEET: usize = 32;
 /// The size of a host tier ÷ that of its engine's KV cache.
-const HOST_FACTOR: f64 = 4.0;
+pub(super) const HOST_FACTOR: f64 = 4.0;
 /// The loads that are searched, in the units of [`Setup::load`].
 const SESSION_LOADS: RangeInclusive<f64> = 1.0..=16.0;
 const TIMED_LOADS: RangeInclusive<f64> = 0.15..=2.4;
@@ -45,6 +45,14 @@ const fn table(expiry_s: f64) -> Routing {
     Routing::Balancer(Balancer::StickyTable { expiry_s })
 }
 
+/// The sticky table with each expiry that is tried.
+pub(super) const STICKY_TABLES: [Routing; 4] = [
+    table(f64::INFINITY),
+    table(240.0),
+    table(100.0),
+    table(30.0),
+];
+
 const CONTENDERS: [Contender; 5] = [
     Contender {
         name: "hashing",
@@ -53,12 +61,7 @@ const CONTENDERS: [Contender; 5] = [
     },
     Contender {
         name: "sticky table",
-        settings: &[
-            table(f64::INFINITY),
-            table(240.0),
-            table(100.0),
-            table(30.0),
-        ],
+        settings: &STICKY_TABLES,
         publishers: Publishers::None,
     },
     Contender {
@@ -140,7 +143,7 @@ fn highest_sustained(loads: RangeInclusive<f64>, sustains: impl Fn(f64) -> bool)
 }
 
 /// Returns enough copies of a trace for a fleet.
-fn scaled(trace: &Trace, engines: usize) -> Cow<'_, [Request]> {
+pub(super) fn scaled(trace: &Trace, engines: usize) -> Cow<'_, [Request]> {
     if trace.has_sessions() {
         let clients = SESSION_LOADS.end().ceil() as usize * engines;
         with_sessions(&trace.requests, MIN_ROUNDS * clients)

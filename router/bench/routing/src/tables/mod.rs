@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod capacity;
 pub mod cells;
+pub mod events;
 pub mod faults;
 pub mod joining;
 pub mod no_events;
