@@ -13,8 +13,8 @@ use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
 use kvindex_routing_bench::tables::pulls::traces::TraceOptions;
 use kvindex_routing_bench::tables::{
-    Bench, admission, capacity, cells, events, faults, joining, no_events, no_node, pulls, saturation,
-    scenarios, variations,
+    Bench, admission, capacity, cells, events, faults, joining, no_events, no_node, pulls,
+    saturation, scenarios, variations,
 };
 use kvindex_routing_bench::trace::Trace;
 

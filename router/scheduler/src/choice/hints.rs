@@ -22,6 +22,8 @@ use crate::request::{Hint, Request};
 /// Share of an earlier turn's tokens that is assumed to be cached when the index cannot confirm
 /// them. The remainder allows for eviction and for changes at the end of the prompt.
 const SENT_SHARE: f64 = 0.875;
+/// The same share for an engine with a slower tier, which rarely loses a conversation.
+const SENT_SHARE_WITH_SLOWER_TIER: f64 = 0.99;
 /// Share of the tokens beyond the index lookup that the cost estimate treats as cached on a hinted
 /// engine when no match supports the hint. These tokens are not reported to the caller as cached.
 const PREFERRED_SHARE: f64 = 0.5;
@@ -109,7 +111,12 @@ impl Chooser<'_> {
             // The index cannot see this engine's cache. A prefix that another engine also caches is
             // widely used, so this engine has probably kept it too.
             let shared = longest.min(end);
-            let expected = shared + (SENT_SHARE * f64::from(end - shared)) as u32;
+            let share = if self.situation.ledger.engine(engine).has_slower_tier() {
+                SENT_SHARE_WITH_SLOWER_TIER
+            } else {
+                SENT_SHARE
+            };
+            let expected = shared + (share * f64::from(end - shared)) as u32;
             priced.hinted = Some(reason);
             priced.cached = priced.cached.map(|tokens| tokens.max(expected));
             priced.assumed = priced.cached;

@@ -435,6 +435,7 @@ impl Chooser<'_> {
                 Work::default()
             },
             own_context: self.own_context(priced),
+            added_live_tokens: self.added_live_tokens(engine),
         };
         PricedRoute {
             first: position,
@@ -509,6 +510,17 @@ impl Chooser<'_> {
         let cached = cached.map(|tokens| tokens.max(self.popular_tokens));
         let work = Work::for_prompt(self.pending.request.tokens, cached);
         self.situation.estimator.speeds.usual_seconds(work)
+    }
+
+    /// Returns the mean change of an engine's live tokens while this request is added to them.
+    fn added_live_tokens(&self, engine: EngineId) -> f64 {
+        let ledger = self.situation.ledger;
+        let request = &self.pending.request;
+        let counted = match ledger.own_live_tokens(request) {
+            Some((holder, tokens)) if holder == engine => tokens,
+            _ => 0.0,
+        };
+        ledger.live.of_running(request.tokens) / 2.0 - counted
     }
 
     /// Returns how many tokens this request's conversation contributes to the engine's *context*:

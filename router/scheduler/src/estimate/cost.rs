@@ -4,6 +4,7 @@
 //! ```text
 //! cost = slot + backlog + work                           its own first token
 //!      + usual work × (waiting + 0.5 × fill)             later prompts, and the blocks that it evicts
+//!      + usual work × later turns × crowding⁴            evictions while its conversation stays
 //!      + first ÷ whole × (answer + work × decoding)      its answer, and the answers that it stalls
 //!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
 //! ```
@@ -17,6 +18,10 @@
 //!   number and the fleet's number per engine.
 //! - `fill` is the share of the cache that other conversations occupy, relative to the fleet's
 //!   mean.
+//! - `later turns` is the mean number of a conversation's turns after the first. `crowding` is the
+//!   share of the cache that conversations will need again, divided by the fleet's mean share, or by
+//!   0.8 if that is higher. So the term vanishes if caches have free capacity, or if conversations do
+//!   not return. It is 0 at an engine with a slower tier, which keeps what the device evicts.
 //! - `first` is the mean TTFT without queueing, and `whole` is the mean total latency.
 //! - `answer` is the expected length of the answer, times the engine's time per token.
 //! - `sequences` counts the engine's sequences, and `decoding` those that have a first token.
@@ -42,6 +47,14 @@ const MAX_FILL: f64 = 4.0;
 /// Lower bound on the fleet's mean cache fill, which is an engine's context (the tokens of its
 /// conversations) ÷ its capacity. An emptier cache evicts nothing.
 const MIN_MEAN_FILL: f64 = 0.125;
+/// Upper bound on the later turns that a placement is charged for. An evicted conversation can
+/// move, so a placement does not last for ever.
+const MAX_LATER_TURNS: f64 = 8.0;
+/// The share of a cache that live tokens can take without being evicted. Conversations that have
+/// ended take the rest until they are the oldest.
+const SAFE_LIVE_SHARE: f64 = 0.8;
+/// Upper bound on an engine's crowding.
+const MAX_CROWDING: f64 = 2.0;
 /// A cache counts as crowded if its context exceeds this share of its capacity.
 const CROWDED_FILL: f64 = 0.5;
 /// Offset added to the mean number of sequences in the balance term, because a few requests do not
@@ -73,9 +86,12 @@ pub(crate) struct CostModel<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FleetMeans {
     sequences: f64,
-    cache_tokens: f64,
+    /// `None` if no engine has reported its capacity.
+    cache_tokens: Option<f64>,
     /// Context ÷ capacity.
     fill: f64,
+    /// Live tokens ÷ capacity, but at least `SAFE_LIVE_SHARE`.
+    live_share: f64,
     /// Whether any engine has requests in flight, or so many conversations that it will soon evict
     /// some.
     pub(crate) is_in_use: bool,
@@ -86,7 +102,9 @@ impl FleetMeans {
         let engines = || engines.iter().map(|id| ledger.engine(*id));
         let mean_of = |value: fn(&EngineAccount) -> f64| mean(engines().map(value)).unwrap_or(0.0);
         let capacities = engines().filter_map(|engine| Some(engine.cache_tokens? as f64));
-        let cache_tokens = mean(capacities).unwrap_or(DEFAULT_CACHE_TOKENS);
+        let cache_tokens = mean(capacities);
+        let share_of_cache = |tokens: f64| tokens / cache_tokens.unwrap_or(DEFAULT_CACHE_TOKENS);
+        let live_tokens = mean_of(|engine| engine.live_tokens as f64);
         let is_crowded = |engine: &EngineAccount| {
             let capacity = engine
                 .cache_tokens
@@ -97,7 +115,8 @@ impl FleetMeans {
             is_in_use: engines().any(|engine| engine.sequences() > 0.0 || is_crowded(engine)),
             sequences: mean_of(EngineAccount::sequences),
             cache_tokens,
-            fill: MIN_MEAN_FILL.max(mean_of(|engine| engine.context) / cache_tokens),
+            fill: MIN_MEAN_FILL.max(share_of_cache(mean_of(|engine| engine.context))),
+            live_share: SAFE_LIVE_SHARE.max(share_of_cache(live_tokens)),
         }
     }
 }
@@ -124,6 +143,9 @@ pub(crate) struct PromptJob {
     /// Tokens of the engine's context that belong to this conversation. `None` makes the cost
     /// ignore contexts.
     pub(crate) own_context: Option<f64>,
+    /// The change of the engine's live tokens: half of this turn's, less those of its conversation
+    /// that are counted there already.
+    pub(crate) added_live_tokens: f64,
 }
 
 /// Inputs for pricing the decoding of a request at one engine.
@@ -186,8 +208,8 @@ impl<'a> CostModel<'a> {
         let fill = job
             .own_context
             .map_or(1.0, |own_context| self.fill(engine, own_context));
-        let later_prompts =
-            job.usual_work * (self.estimator.later_prompts(id) + FILL_WEIGHT * fill);
+        let evictions = FILL_WEIGHT * fill + self.later_evictions(engine, job.added_live_tokens);
+        let later_prompts = job.usual_work * (self.estimator.later_prompts(id) + evictions);
 
         let stalled_answers = self.answer_weight() * work * engine.decoding();
         let is_fleet_quiet = self.means.sequences < 1.0;
@@ -206,10 +228,28 @@ impl<'a> CostModel<'a> {
 
     /// Returns how full of other conversations an engine's cache is, relative to the fleet.
     fn fill(&self, engine: &EngineAccount, own_context: f64) -> f64 {
-        let capacity = engine
-            .cache_tokens
-            .map_or(self.means.cache_tokens, |tokens| tokens as f64);
+        let capacity = self.cache_tokens(engine).unwrap_or(DEFAULT_CACHE_TOKENS);
         ((engine.context - own_context) / capacity / self.means.fill).clamp(0.0, MAX_FILL)
+    }
+
+    /// Returns the seconds that other conversations will spend on recomputation, for each second of
+    /// work that an engine gets now.
+    fn later_evictions(&self, engine: &EngineAccount, added_live_tokens: f64) -> f64 {
+        let Some(capacity) = self.cache_tokens(engine) else {
+            return 0.0;
+        };
+        if engine.has_slower_tier() {
+            return 0.0;
+        }
+        let live_share = (engine.live_tokens as f64 + added_live_tokens) / capacity;
+        let crowding = (live_share / self.means.live_share).clamp(0.0, MAX_CROWDING);
+        self.ledger.live.later_turns().min(MAX_LATER_TURNS) * crowding.powi(4)
+    }
+
+    /// Returns an engine's capacity, or else the mean of those that are known.
+    fn cache_tokens(&self, engine: &EngineAccount) -> Option<f64> {
+        let own = engine.cache_tokens.map(|tokens| tokens as f64);
+        own.or(self.means.cache_tokens)
     }
 
     /// Returns the cost of getting a batch slot and generating the answers.

@@ -46,6 +46,10 @@ pub(crate) struct EngineAccount {
     pub(crate) host_tokens: Option<u64>,
     /// Tokens of the conversations whose last turn went to this engine, decayed by age.
     pub(crate) context: f64,
+    /// The [live tokens](super::live_tokens) of those conversations.
+    pub(crate) live_tokens: u64,
+    /// Whether a request was sent here for a match on a slower tier.
+    pub(super) has_served_beyond_device: bool,
     /// Decaying count of recent failures. Without it, an engine that fails immediately would look
     /// idle.
     pub(crate) faults: f64,
@@ -142,6 +146,12 @@ impl EngineAccount {
     /// tiers rather than their sum, because a host tier also holds the device's blocks.
     pub(crate) fn capacity(&self) -> Option<u64> {
         self.cache_tokens.max(self.host_tokens)
+    }
+
+    /// Returns true if a slower tier keeps what the device evicts. Many engines do not report its
+    /// size, so their matches count as evidence too.
+    pub(crate) fn has_slower_tier(&self) -> bool {
+        self.host_tokens.is_some() || self.has_served_beyond_device
     }
 
     pub(crate) fn request_count(&self) -> usize {
@@ -396,6 +406,7 @@ impl EngineAccount {
     pub(super) fn clear_cache(&mut self) {
         self.incarnation = self.incarnation.wrapping_add(1);
         self.context = 0.0;
+        self.live_tokens = 0;
         self.recent_prompts = RecentPrompts::default();
     }
 
@@ -403,6 +414,7 @@ impl EngineAccount {
     /// callers end them.
     pub(super) fn restart(&mut self, now: Duration) {
         self.clear_cache();
+        self.has_served_beyond_device = false;
         self.announcements = Announcements::default();
         self.batch_slots = BatchSlots::default();
         self.measured = Measured {

@@ -11,6 +11,8 @@ mod batch_slots;
 mod conversations;
 mod engine;
 mod flight;
+mod live_tokens;
+mod pauses;
 mod prefills;
 mod recent_prompts;
 mod scrapes;
@@ -32,6 +34,7 @@ use conversations::{CONTEXT_DECAY_TIME, LastTurns};
 pub(crate) use engine::EngineAccount;
 use engine::WarmUp;
 pub(crate) use flight::{Flight, Origin, Output};
+use live_tokens::LiveTokens;
 use prefills::PrefillProgress;
 pub(crate) use prefills::PrefillSample;
 use stalls::Stalls;
@@ -63,6 +66,7 @@ pub(crate) struct Ledger {
     changed: EngineSet,
     flights: HashMap<RequestId, Flight>,
     conversations: LastTurns,
+    pub(crate) live: LiveTokens,
     reservations: u64,
     /// Number of requests that each engine would have received so far under an even distribution.
     even_share: f64,
@@ -276,6 +280,12 @@ impl Ledger {
         }
     }
 
+    /// Returns the engine whose live tokens include a request's conversation, and its part of them.
+    pub(crate) fn own_live_tokens(&self, request: &Request) -> Option<(EngineId, f64)> {
+        self.live
+            .of_conversation(request.conversation?, &self.engines)
+    }
+
     /// Returns a turn's contribution to its engine's context, in tokens.
     pub(crate) fn turn_context(&self, turn: PlacedTurn) -> f64 {
         turn.context(self.aged_at)
@@ -325,6 +335,7 @@ impl Ledger {
         if origin == Origin::Announced || engine.occupancy() > 1.0 || engine.is_shared(now) {
             engine.prefills.discard_sample();
         }
+        engine.has_served_beyond_device |= placement.cached.all > placement.cached.device;
         let context_tokens = match (origin, request.conversation) {
             (Origin::Announced, _) => 0,
             (Origin::Scheduled { .. }, Some(_)) => request.tokens,
@@ -345,6 +356,9 @@ impl Ledger {
         let key = request.conversation;
         let previous_turn = key.and_then(|key| self.conversations.replace(key, Some(turn)));
         self.replace_context(previous_turn, Some(turn));
+        if let Some(key) = key {
+            self.live.begin_turn(now, key, turn, &mut self.engines);
+        }
         let flight = Flight {
             request,
             placement,
@@ -482,6 +496,9 @@ impl Ledger {
         ending: Ending,
     ) -> Option<Flight> {
         let flight = self.flights.remove(&id)?;
+        if let Some(key) = flight.request.conversation {
+            self.live.end_turn(now, key, id);
+        }
         if let Some(engine) = flight.discounted_by {
             let discounted = &mut self.engine_mut(engine).discounted;
             discounted.requests -= 1;
@@ -604,10 +621,11 @@ impl Ledger {
 
     /// Decays each engine's context and failure count, and expires its stale metrics.
     /// `oldest_match` is a lower bound on the times of the waiting requests' index lookups.
-    /// O(engines).
+    /// O(engines + recent conversations).
     pub(crate) fn age(&mut self, now: Duration, oldest_match: Duration) {
         let elapsed = now.saturating_sub(self.aged_at);
         self.aged_at = now;
+        self.live.age(now, &mut self.engines);
         let mut limits: Vec<_> = self
             .engines
             .iter()
