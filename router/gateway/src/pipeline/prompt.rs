@@ -178,9 +178,9 @@ impl PreparedPrompt {
         match rendered {
             Rendered::Missing(reason) => Coverage::Blind(reason),
             Rendered::KnownPrefix(mut known) => {
-                known
-                    .hashes
-                    .truncate(MAX_QUERY_TOKENS.div_ceil(known.block_size as usize));
+                let max_blocks = MAX_QUERY_TOKENS.div_ceil(known.block_size as usize);
+                let is_cut = known.hashes.len() > max_blocks;
+                known.hashes.truncate(max_blocks);
                 let tokens = known.hashes.len() as u64 * u64::from(known.block_size);
                 self.tokens = tokens
                     .max(known.total_tokens + request.other_tokens)
@@ -189,7 +189,9 @@ impl PreparedPrompt {
                     counted: Some(tokens),
                     most: known.most_tokens,
                 };
-                self.history = QueriedHistory::new(request, known.text_bytes, tokens);
+                if !is_cut {
+                    self.history = QueriedHistory::new(request, known.text_bytes, tokens);
+                }
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
                 self.source = Some(known.source);

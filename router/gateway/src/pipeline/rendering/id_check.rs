@@ -6,7 +6,7 @@
 //! | the engine counts | verdict |
 //! |---|---|
 //! | a prompt of clearly another length than the ids | wrong |
-//! | a prompt of slightly another length, and the earlier turns did not match | wrong |
+//! | a prompt of slightly another length, and the earlier turns did not match | wrong, unless they have matched with that difference |
 //! | the previous turn as cached, although it did not match | wrong |
 //! | anything else, and the earlier turns matched | right |
 //!
@@ -59,8 +59,11 @@ pub(in crate::pipeline) struct HistoryMatch {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    Right,
+enum IdVerdict {
+    /// The ids matched, although their number differs by so many tokens from the engine's.
+    Right {
+        difference: u64,
+    },
     Wrong,
 }
 
@@ -89,22 +92,23 @@ impl Drop for IdCheck {
         let Some(served) = self.served.get() else {
             return;
         };
-        match served.verdict(self.rendered_tokens.get().copied()) {
-            Some(Verdict::Right) => self.credit.record_right(),
-            Some(Verdict::Wrong) => self.credit.record_wrong(),
+        let rendered_tokens = self.rendered_tokens.get().copied();
+        match served.verdict(rendered_tokens, self.credit.harmless_difference()) {
+            Some(IdVerdict::Right { difference }) => self.credit.record_right(difference),
+            Some(IdVerdict::Wrong) => self.credit.record_wrong(),
             None => {}
         }
     }
 }
 
 impl ServedPrompt {
-    fn verdict(&self, rendered_tokens: Option<u64>) -> Option<Verdict> {
+    fn verdict(&self, rendered_tokens: Option<u64>, harmless_difference: u64) -> Option<IdVerdict> {
         let difference = match (rendered_tokens, self.prompt_tokens) {
             (Some(rendered), Some(counted)) => rendered.abs_diff(counted),
             _ => 0,
         };
         if difference > MAX_SUFFIX_TOKENS {
-            return Some(Verdict::Wrong);
+            return Some(IdVerdict::Wrong);
         }
         let history = self.history?;
         let least_match = |tokens: u64| {
@@ -112,17 +116,19 @@ impl ServedPrompt {
             u64::from(least_match_of_prefix(tokens, history.block_size))
         };
         if history.matched >= least_match(history.queried) {
-            return Some(Verdict::Right);
+            return Some(IdVerdict::Right { difference });
         }
         let cached_tokens = self.cached_tokens.unwrap_or(0);
         let is_unexpected_hit = history.is_exact && history.expected < least_match(cached_tokens);
-        (difference > 0 || is_unexpected_hit).then_some(Verdict::Wrong)
+        let is_suspicious = ![0, harmless_difference].contains(&difference);
+        let is_unexpected_miss = history.expected < least_match(history.queried);
+        (is_suspicious && is_unexpected_miss || is_unexpected_hit).then_some(IdVerdict::Wrong)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Right, Wrong};
+    use super::IdVerdict::{Right, Wrong};
     use super::*;
 
     /// Returns a turn of 9,000 tokens that follows one of 8,000.
@@ -143,18 +149,26 @@ mod tests {
 
     #[test]
     fn short_match_is_wrong_only_if_the_engine_contradicts_it() {
+        let right = |difference| Some(Right { difference });
         for (name, matched, cached, rendered, expected) in [
-            ("hit", 8000, Some(8000), Some(9000), Some(Right)),
-            ("cached answer", 8000, Some(8900), None, Some(Right)),
+            ("hit", 8000, Some(8000), Some(9000), right(0)),
+            ("cached answer", 8000, Some(8900), None, right(0)),
             ("evicted", 0, Some(0), Some(9000), None),
             ("partly evicted", 4000, Some(4016), Some(9000), None),
             ("no counts", 0, None, None, None),
             ("other ids", 4000, Some(8000), Some(9000), Some(Wrong)),
             ("dropped field", 8000, None, Some(8800), Some(Wrong)),
             ("other first token", 0, None, Some(8999), Some(Wrong)),
-            ("other last tokens", 8000, None, Some(8996), Some(Right)),
+            ("other last tokens", 8000, None, Some(8996), right(4)),
+            (
+                "evicted, with other last tokens",
+                0,
+                Some(0),
+                Some(8996),
+                None,
+            ),
         ] {
-            let verdict = later_turn(matched, cached).verdict(rendered);
+            let verdict = later_turn(matched, cached).verdict(rendered, 4);
             assert_eq!(verdict, expected, "{name}");
         }
     }
@@ -173,7 +187,7 @@ mod tests {
         };
         for history in [Some(inexact), Some(just_routed), None] {
             served.history = history;
-            assert_eq!(served.verdict(Some(9000)), None, "{history:?}");
+            assert_eq!(served.verdict(Some(9000), 0), None, "{history:?}");
         }
     }
 }

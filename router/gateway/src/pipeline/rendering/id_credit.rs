@@ -16,6 +16,7 @@ use kvindex_net::LogThrottle;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -62,6 +63,8 @@ pub(super) struct IdCredits {
 pub(super) struct IdCredit {
     key: CreditKey,
     state: Mutex<CreditState>,
+    /// The last difference from the engine's count of tokens with which the ids have matched.
+    harmless_difference: AtomicU64,
     /// Throttles the warning about pauses, across all callers.
     pauses: Arc<LogThrottle>,
 }
@@ -102,6 +105,7 @@ impl IdCredits {
         let credit = Arc::new(IdCredit {
             key: key.clone(),
             state: Mutex::new(CreditState::Matching { credits }),
+            harmless_difference: AtomicU64::new(0),
             pauses: Arc::clone(&self.pauses),
         });
         self.by_key.insert(key, Arc::clone(&credit));
@@ -110,8 +114,15 @@ impl IdCredits {
 }
 
 impl IdCredit {
-    /// Records a request whose ids matched.
-    pub(super) fn record_right(&self) {
+    pub(super) fn harmless_difference(&self) -> u64 {
+        self.harmless_difference.load(Relaxed)
+    }
+
+    /// Records a request whose ids matched, and the difference of their number from the engine's.
+    pub(super) fn record_right(&self, difference: u64) {
+        if difference > 0 {
+            self.harmless_difference.store(difference, Relaxed);
+        }
         if let CreditState::Matching { credits } = &mut *self.state.lock() {
             *credits = MAX_CREDITS.min(*credits + 1);
         }
@@ -184,13 +195,13 @@ mod tests {
         let credits = IdCredits::default();
         let in_flight = credits.unless_paused(key(1)).unwrap();
         assert_eq!(wrong_until_pause(&credits, 1), 4);
-        in_flight.record_right();
+        in_flight.record_right(0);
         assert!(credits.unless_paused(key(1)).is_none());
         assert!(credits.unless_paused(key(2)).is_some());
 
         tokio::time::advance(PAUSE).await;
         for _ in 0..1000 {
-            credits.unless_paused(key(1)).unwrap().record_right();
+            credits.unless_paused(key(1)).unwrap().record_right(0);
         }
         assert_eq!(wrong_until_pause(&credits, 1), 8);
     }
@@ -204,7 +215,7 @@ mod tests {
                 if request % wrong_every == 0 {
                     credit.record_wrong();
                 } else {
-                    credit.record_right();
+                    credit.record_right(0);
                 }
             }
             let current = credits.unless_paused(key(1));
