@@ -63,6 +63,7 @@ bench-routing +traces:
     just _routing routing-joining "{{ traces }}" joining --seeds report
     just _routing routing-faults "{{ traces }}" faults --seeds 10000-10499 --worst 5
     just _routing routing-no-events "{{ traces }}" no-events --seeds 1000-1161
+    just _routing routing-events "{{ traces }}" events --seeds 1000-1003
     just _routing routing-no-node "{{ traces }}" no-node --seeds report --cells
     cargo run --release -p kvindex-routing-bench -- pulls cells --seeds 1000-1001 --only 'A L,agent-sessions-a P L,14 sessions for each engine' --cache target/routing.cache --traces {{ traces }} > target/routing-pulls.json
     cargo run --release -p kvindex-routing-bench -- pulls cells --seeds 1000-1000 --engines 64 --only 'agent-sessions-a A L,agent-sessions-a P L' --cache target/routing.cache --traces {{ traces }} > target/routing-pulls-large.json

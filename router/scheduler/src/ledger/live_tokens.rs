@@ -30,6 +30,8 @@ struct LiveTurn {
     /// The turn's part of its engine's sum.
     live_tokens: u32,
     ended_at: Option<Duration>,
+    /// Whether the request failed or was cancelled, so that the next one only repeats this turn.
+    is_void: bool,
 }
 
 impl LiveTurn {
@@ -80,7 +82,9 @@ impl LiveTokens {
         {
             engine.live_tokens -= u64::from(before.live_tokens);
         }
-        self.pauses.add_turn(before.map(|turn| turn.idle_time(now)));
+        if before.is_none_or(|turn| !turn.is_void) {
+            self.pauses.add_turn(before.map(|turn| turn.idle_time(now)));
+        }
         if self.turns.len() >= MAX_CONVERSATIONS {
             return;
         }
@@ -88,16 +92,33 @@ impl LiveTokens {
             placed,
             live_tokens: self.of_running(placed.context_tokens) as u32,
             ended_at: None,
+            is_void: false,
         };
         engines[placed.engine.index()].live_tokens += u64::from(turn.live_tokens);
         self.turns.insert(key, turn);
     }
 
-    pub(super) fn end_turn(&mut self, now: Duration, key: u64, request: RequestId) {
-        if let Some(turn) = self.turns.get_mut(&key)
-            && turn.placed.request == request
-        {
-            turn.ended_at = Some(now);
+    /// Records the end of a turn. One that is void has left nothing in its engine's cache.
+    pub(super) fn end_turn(
+        &mut self,
+        now: Duration,
+        key: u64,
+        request: RequestId,
+        is_void: bool,
+        engines: &mut [EngineAccount],
+    ) {
+        let turn = self.turns.get_mut(&key);
+        let Some(turn) = turn.filter(|turn| turn.placed.request == request) else {
+            return;
+        };
+        turn.ended_at = Some(now);
+        turn.is_void = is_void;
+        if is_void {
+            if let Some(engine) = turn.holder(engines) {
+                engine.live_tokens -= u64::from(turn.live_tokens);
+            }
+            turn.live_tokens = 0;
+            turn.placed.context_tokens = 0;
         }
     }
 

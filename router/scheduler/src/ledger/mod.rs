@@ -496,8 +496,9 @@ impl Ledger {
         ending: Ending,
     ) -> Option<Flight> {
         let flight = self.flights.remove(&id)?;
+        let is_void = matches!(ending, Ending::Cancelled | Ending::Failed);
         if let Some(key) = flight.request.conversation {
-            self.live.end_turn(now, key, id);
+            self.live.end_turn(now, key, id, is_void, &mut self.engines);
         }
         if let Some(engine) = flight.discounted_by {
             let discounted = &mut self.engine_mut(engine).discounted;
@@ -515,7 +516,7 @@ impl Ledger {
             engine.prefills.record_missed(id);
         }
         self.unload(now, id, &flight);
-        if matches!(ending, Ending::Cancelled | Ending::Failed) {
+        if is_void {
             self.forget_prompt(id, &flight);
         }
         if ending == Ending::Failed {

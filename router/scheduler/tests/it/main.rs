@@ -16,6 +16,7 @@ mod documented_timeline;
 mod engines;
 mod known_prefixes;
 mod large_fleets;
+mod live_tokens;
 mod pairs;
 mod policies;
 mod precedence;

@@ -11,7 +11,7 @@ use crate::generator::{Draft, Generator};
 
 /// The most requests of a scenario before its fault is added. More would only repeat the time
 /// before and after it.
-const MAX_REQUESTS: usize = 2000;
+pub(super) const MAX_REQUESTS: usize = 2000;
 /// Under overload, kvindex must complete this share of the requests of the fleet's capacity.
 const MIN_COMPLETED: f64 = 0.9;
 /// kvindex must clear a backlog within this multiple of the balancer's time.

@@ -173,17 +173,19 @@ fn flows_get_equal_shares_that_least_requests_does_not_give() {
 
 #[test]
 fn invariants_hold_under_faults() {
-    // Single scenarios of these faults go either way, so their sums need more of them: chance
-    // decides how many streams an engine has when it dies, and under overload or with full engines
-    // kvindex gains only where caches help.
-    let is_noisy = |fault| {
-        matches!(
-            fault,
-            Fault::Death | Fault::Crash | Fault::Overload | Fault::Refusals
-        )
+    // Single scenarios of some faults go either way, so their sums need more of them: chance decides
+    // how many streams an engine has when it dies, and under overload kvindex gains only where
+    // caches help. With full engines, it only ties in runs that are shorter than the benchmark's.
+    let draft = |seed| {
+        let (seeds, requests) = match Fault::from_seed(seed) {
+            Fault::Refusals => (240, faults::MAX_REQUESTS),
+            Fault::Death | Fault::Crash | Fault::Overload => (240, REQUESTS),
+            _ => (60, REQUESTS),
+        };
+        let generator = Generator::new(&[]).with_max_requests(requests);
+        (seed < seeds).then(|| generator.draw(seed)).flatten()
     };
-    let more = drafts(60..240).filter(|draft| is_noisy(Fault::from_seed(draft.seed)));
-    let trials: Vec<_> = drafts(0..60).chain(more).map(faults::Trial::run).collect();
+    let trials: Vec<_> = (0..240).filter_map(draft).map(faults::Trial::run).collect();
     for fault in Fault::ALL {
         let violations = faults::violations(&trials, fault);
         assert!(violations.is_empty(), "{fault:?}: {violations:?}");
