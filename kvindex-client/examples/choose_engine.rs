@@ -40,11 +40,11 @@ fn choose<'a>(
     let round = engines.len() as u64;
     let ranked = engines.iter_mut().map(|engine| {
         let mut cached = 0;
-        let mut is_live = false;
+        let mut shows_evictions = false;
         if let Some(worker) = answer.worker(&engine.address) {
             engine.drained = worker.drained;
             cached = worker.matched_tokens;
-            is_live = worker.trust_state() == TrustState::Live;
+            shows_evictions = worker.shows_evictions;
             if worker.trust_state() == TrustState::Suspect {
                 cached /= 2;
             }
@@ -52,7 +52,7 @@ fn choose<'a>(
         // The index may have missed the last turn, or may not show it yet.
         if let Some(turn) = last_turn
             && turn.address == engine.address
-            && (!is_live || turn.ended.elapsed() < Duration::from_secs(1))
+            && (!shows_evictions || turn.ended.elapsed() < Duration::from_secs(1))
         {
             cached = cached.max(turn.tokens);
         }

@@ -61,7 +61,7 @@ impl Answer {
     /// If several data-parallel ranks or workers share the name, the result is their longest match,
     /// and holds only for its `dp_rank`. Use [`rank`](Self::rank) to get another.
     ///
-    /// Only the matches in [`workers`](Self::workers) have doubts, labels and all tiers.
+    /// Only the matches in [`workers`](Self::workers) have labels and all tiers.
     /// O(workers), so iterate over [`lengths`](Self::lengths) to score a large fleet.
     #[must_use]
     pub fn worker(&self, name: &str) -> Option<v1::WorkerMatch> {

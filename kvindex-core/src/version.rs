@@ -17,7 +17,10 @@ compile_error!("a test build needs debug assertions; unset KVINDEX_TEST_BUILD to
 
 impl Version {
     /// The newest version that this program has rules for.
-    pub const NEWEST: Self = Self(if cfg!(kvindex_next_version) { 2 } else { 1 });
+    pub const NEWEST: Self = Self(if cfg!(kvindex_next_version) { 3 } else { 2 });
+
+    /// Version 2. Its rules are in `index/apply/marks.rs`.
+    pub(crate) const TWO: Self = Self(2);
 }
 
 /// Returns true for the version that the test build `next-version` adds. Its rules exist only for

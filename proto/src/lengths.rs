@@ -54,8 +54,8 @@ impl MatchLength {
 
 impl StreamLength<'_> {
     /// Converts the match to a `WorkerMatch`, which the `served` method of `kvindex-client` takes.
-    /// The result lacks `doubts`, `uncached_tokens` and the worker's description, and its `tiers`
-    /// contain only the prefix on the device.
+    /// The result lacks `uncached_tokens` and the worker's description, and its `tiers` contain
+    /// only the prefix on the device.
     #[must_use]
     pub fn to_match(&self) -> WorkerMatch {
         let MatchLength {
@@ -63,6 +63,7 @@ impl StreamLength<'_> {
             device_tokens,
             block_size,
             drained,
+            shows_evictions,
             sample_id,
             ..
         } = *self.length;
@@ -87,7 +88,9 @@ impl StreamLength<'_> {
             matched_tokens,
             tiers: vec![device],
             trust: Some(trust),
+            doubts: self.length.doubts.clone(),
             drained,
+            shows_evictions,
             sample_id,
             ..WorkerMatch::default()
         }

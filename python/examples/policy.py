@@ -38,11 +38,11 @@ def choose(engines, answer, tokens, last_turn=None):
 
     def rank(engine):
         cached = 0
-        is_live = False
+        shows_evictions = False
         if answer and (worker := answer.worker(engine.address)):
             engine.drained = worker.drained
             cached = worker.matched_tokens
-            is_live = worker.trust.state == v1.TRUST_STATE_LIVE
+            shows_evictions = worker.shows_evictions
             # The engine may have evicted these blocks, or restarted.
             if worker.trust.state == v1.TRUST_STATE_SUSPECT:
                 cached //= 2
@@ -50,7 +50,7 @@ def choose(engines, answer, tokens, last_turn=None):
         # The index may have missed the last turn, or may not show it yet.
         if last_turn and last_turn.address == engine.address:
             is_recent = time.monotonic() < last_turn.ended + 1
-            if is_recent or not is_live:
+            if is_recent or not shows_evictions:
                 cached = max(cached, last_turn.tokens)
 
         # A prefill delays this request and all others at the engine.

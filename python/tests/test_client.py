@@ -975,6 +975,20 @@ class Arguments(unittest.TestCase):
         self.assertEqual(answer.worker("b:1", dp_rank=0).worker_id, "x")
         self.assertIsNone(answer.worker("b:1", dp_rank=2))
 
+    def test_short_form_keeps_doubts_and_trust(self) -> None:
+        response = v1.MatchResponse()
+        response.lengths.add(
+            worker_ids=["a"],
+            dp_ranks=[0],
+            addresses=[""],
+            generations=[1],
+            shows_evictions=True,
+            doubts=[v1.DOUBT_EXTERNAL_STORE],
+        )
+        worker = Known(response).worker("a")
+        self.assertTrue(worker.shows_evictions)
+        self.assertEqual(list(worker.doubts), [v1.DOUBT_EXTERNAL_STORE])
+
 
 class WithoutANode(unittest.TestCase):
     def test_invalid_prompts_raise(self) -> None:

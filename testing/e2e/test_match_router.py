@@ -73,20 +73,35 @@ def test_only_a_long_match_attracts_requests_and_only_until_a_drain(node, langua
     until("the drain decides", lambda: choices(TOKENS) == {second.address})
 
 
-@pytest.mark.needs(tools.NEWEST_GRPC)
-def test_a_turn_that_the_index_does_not_show_yet_keeps_its_engine(node):
-    first, _ = engines = echo_engines(node, [6] * 16, [7] * 16)
+def keeps_engine(node, engines, turn_age):
+    """Returns whether the policy keeps a conversation at the first engine, whose match lacks its last turn."""
     program = f"""
 import time, kvindex, policy
 answer = kvindex.Client({node.address!r}, routing_timeout=60).match_tokens({MODEL!r}, range(1024))
 engines = lambda: [policy.Engine(address) for address in {[engine.address for engine in engines]}]
-for ended in time.monotonic() + 60, time.monotonic() - 2:
-    turn = policy.Turn({first.address!r}, 1000, ended)
-    print(len({{policy.choose(engines(), answer, 1024, turn).address for _ in range(100)}}))
+turn = policy.Turn({engines[0].address!r}, 1000, time.monotonic() - {turn_age})
+print(len({{policy.choose(engines(), answer, 1024, turn).address for _ in range(100)}}))
 """
     path = f"{EXAMPLES}:{EXAMPLES.parent / 'src'}:{tools.NEWEST_GRPC.folder}"
     done = processes.run(sys.executable, "-B", "-c", program, env={"PYTHONPATH": path})
-    assert done.stdout.split() == ["1", "2"]
+    return int(done.stdout) == 1
+
+
+@pytest.mark.needs(tools.NEWEST_GRPC)
+def test_a_turn_that_the_index_does_not_show_yet_keeps_its_engine(node):
+    engines = echo_engines(node, [6] * 16, [7] * 16)
+    assert keeps_engine(node, engines, turn_age=-60)
+    assert not keeps_engine(node, engines, turn_age=2)
+
+
+@pytest.mark.needs(tools.NEWEST_GRPC)
+def test_missed_events_keep_a_conversation_at_its_engine_only_until_a_clear(node):
+    engines = echo_engines(node, [6] * 16, [7] * 16)
+    batch = {"worker_id": engines[0].address, "generation": 2, "seq": 5, "events": []}
+    node.call("/v1/publish", batch)
+    assert keeps_engine(node, engines, turn_age=2)
+    node.call("/v1/publish", batch | {"seq": 6, "events": [{"type": "cleared"}]})
+    assert not keeps_engine(node, engines, turn_age=2)
 
 
 @pytest.mark.parametrize(("warm", "new"), [(1, 1), (2, 1), (4, 4), (2, 6)])
@@ -286,6 +301,8 @@ def test_routes_survive_failing_nodes_a_drain_and_a_late_join(record):
     before = next_turns(conversations, router)
     replace_index(nodes)
     wait_for_fresh_answers(router, engines)
+    # The drain was lost with the index. The policy would move conversations to warm that engine.
+    nodes[0].change("/v1/drain", {"worker_id": drained.host})
     stays = [
         share_that_stays(before, next_turns(conversations, router)) for _ in range(2)
     ]

@@ -25,9 +25,9 @@ type match struct {
 	cachedTokens, deviceTokens int
 	// blockSize is 0 until the engine has published its first block.
 	blockSize int
-	// live is false if the engine may have more than kvindex knows.
-	live    bool
-	drained bool
+	// showsEvictions is false if kvindex may lack blocks that are in use.
+	showsEvictions bool
+	drained        bool
 }
 
 // byAddress returns the match of each address. If data-parallel ranks share an
@@ -36,11 +36,11 @@ func byAddress(answer *kvindexv1.MatchResponse) map[string]match {
 	matches := map[string]match{}
 	for _, length := range answer.Lengths {
 		found := match{
-			cachedTokens: int(length.MatchedTokens),
-			deviceTokens: int(length.DeviceTokens),
-			blockSize:    int(length.BlockSize),
-			live:         length.State == kvindexv1.TrustState_TRUST_STATE_LIVE,
-			drained:      length.Drained,
+			cachedTokens:   int(length.MatchedTokens),
+			deviceTokens:   int(length.DeviceTokens),
+			blockSize:      int(length.BlockSize),
+			showsEvictions: length.ShowsEvictions,
+			drained:        length.Drained,
 		}
 		// The engine may have evicted these blocks, or restarted.
 		if length.State == kvindexv1.TrustState_TRUST_STATE_SUSPECT {
@@ -64,9 +64,9 @@ func (m match) add(next match) match {
 }
 
 // info converts the match to llm-d's attribute. The estimate, which may be nil,
-// replaces a match that is not live and not longer.
+// replaces a match that is not longer and does not show evictions.
 func (m match) info(tokens *scheduling.TokenizedRequest, estimate *prefix.PrefixCacheMatchInfo) *prefix.PrefixCacheMatchInfo {
-	if !m.live && estimate != nil && predictedTokens(estimate, tokens) >= m.cachedTokens {
+	if !m.showsEvictions && estimate != nil && predictedTokens(estimate, tokens) >= m.cachedTokens {
 		return estimate
 	}
 	blockSize := m.blockSize

@@ -54,7 +54,13 @@ func answering(lengths ...*kvindexv1.MatchLength) *fakeIndex {
 }
 
 func length(address string, state kvindexv1.TrustState, cached, onDevice uint64) *kvindexv1.MatchLength {
-	return &kvindexv1.MatchLength{Addresses: []string{address}, State: state, MatchedTokens: cached, DeviceTokens: onDevice, BlockSize: 16}
+	return &kvindexv1.MatchLength{Addresses: []string{address}, State: state, MatchedTokens: cached, DeviceTokens: onDevice, BlockSize: 16, ShowsEvictions: state == live}
+}
+
+// afterOldGap marks a partial match as a node does once missed events hide no blocks in use.
+func afterOldGap(length *kvindexv1.MatchLength) *kvindexv1.MatchLength {
+	length.ShowsEvictions = true
+	return length
 }
 
 func drained(length *kvindexv1.MatchLength) *kvindexv1.MatchLength {
@@ -114,11 +120,12 @@ func TestTheMatchOfAnEndpoint(t *testing.T) {
 	}{
 		"live":                    {answering(length(engine, live, 640, 640)), tokens{640, 640}, matched},
 		"live, and evicted":       {answering(length(engine, live, 0, 0)), tokens{0, 0}, matched},
-		"live, without blocks":    {answering(&kvindexv1.MatchLength{Addresses: []string{engine}, State: live}), tokens{0, 0}, matched},
+		"live, without blocks":    {answering(&kvindexv1.MatchLength{Addresses: []string{engine}, State: live, ShowsEvictions: true}), tokens{0, 0}, matched},
 		"partly offloaded":        {answering(length(engine, live, 640, 320)), tokens{320 + 256, 640}, matched},
 		"suspect":                 {answering(length(engine, suspect, 640, 640)), tokens{320, 320}, matched},
 		"partial, and longer":     {answering(length(engine, partial, 640, 640)), tokens{640, 640}, matched},
 		"partial, and shorter":    {answering(length(engine, partial, 64, 64)), estimate, matched},
+		"partial, and evicted":    {answering(afterOldGap(length(engine, partial, 64, 64))), tokens{64, 64}, matched},
 		"without events":          {answering(length(engine, pending, 0, 0)), estimate, matched},
 		"drained":                 {answering(drained(length(engine, live, 640, 640))), tokens{0, 0}, matched},
 		"drained, without events": {answering(drained(length(engine, pending, 0, 0))), tokens{0, 0}, matched},

@@ -216,6 +216,45 @@ async fn every_worker_is_found_by_id_and_by_address() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn short_form_has_the_doubts_and_the_trust_of_the_detailed_one() {
+    let (_running, client) = node::start().await;
+    let in_files = v1::PublishEvent {
+        medium: "STORAGE".into(),
+        ..stored(2)
+    };
+    // All three match two blocks, so only the marks keep them apart.
+    for (id, seq, event) in [
+        ("exact", 0, stored(2)),
+        ("files", 0, in_files),
+        ("late", 5, stored(2)),
+    ] {
+        client.register(worker(id)).await.unwrap();
+        let published = client.publish(batch(id, 1, seq, vec![event])).await;
+        published.unwrap();
+    }
+    let query = v1::MatchRequest::from(&PromptTokens::new("llama", &tokens(64)));
+    let detailed = client.match_prompt(query).await;
+    let mut response = detailed.clone().known().unwrap();
+    response.workers.clear();
+    for answer in [detailed, Answer::Known(response)] {
+        let marks = ["exact", "files", "late"].map(|id| {
+            let worker = answer.worker(id).unwrap();
+            assert_eq!(worker.matched_tokens, 32);
+            (worker.shows_evictions, worker.doubt_names().join(","))
+        });
+        let expected = [
+            (true, ""),
+            (true, "hidden_identity,external_store"),
+            (false, ""),
+        ];
+        assert_eq!(
+            marks,
+            expected.map(|(shows, doubts)| (shows, doubts.into()))
+        );
+    }
+}
+
 #[test]
 fn shared_name_gives_the_longest_match_and_an_address_precedes_an_id() {
     let length = |matched_tokens, id: &str, dp_rank, address: &str| v1::MatchLength {

@@ -51,7 +51,7 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
         stream.stamp.coverage = Coverage::Incomplete;
         stream.stamp.is_mostly_unplaced = false;
         stream.stamp.has_refused_blocks = false;
-        stream.missed_events = true;
+        stream.miss_events();
         stream.has_recovered_blocks = false;
         stream.other_tiers = false;
         stream.has_host_tier = false;

@@ -69,7 +69,11 @@ fn hash_stream(index: &Index, stream: &Stream) -> u64 {
         report_mode,
     ));
     let owners = stream.owners.iter().map(|owner| hash_owner(index, owner));
-    checksum::hash_words([state].into_iter().chain(owners))
+    // Only the rules of version 2 set the deadline, so digests of version 1 keep their formula.
+    let gap = stream
+        .hidden_until_ms
+        .map(|until_ms| checksum::hash_record(&(until_ms, stamp.has_hidden_blocks)));
+    checksum::hash_words([state].into_iter().chain(gap).chain(owners))
 }
 
 fn hash_owner(

@@ -13,8 +13,8 @@ use crate::worker::WorkerSpec;
 
 /// The result of [`KvIndex::find`](crate::KvIndex::find), in two views.
 ///
-/// [`workers`](Self::workers) describes the best streams in full, and is the view that shows
-/// whether a match is exact. [`lengths`](Self::lengths) has only a length for each stream, but
+/// [`workers`](Self::workers) describes the best streams in full, with their tiers and
+/// doubts. [`lengths`](Self::lengths) has only a length for each stream, but
 /// costs little even in a large fleet. Both are empty if no worker serves the model. The [module's
 /// page](crate::query) has an example.
 #[derive(Debug, Clone, PartialEq)]
@@ -110,8 +110,8 @@ impl TierMatch {
 /// The length of the match of every stream that a query selects, whatever its
 /// [`top_k`](crate::Query::with_top_k) is.
 ///
-/// Use it to score all engines by a rule of your own. Lengths omit the doubts (reasons why a match
-/// may be wrong), so they do not show whether a match is exact.
+/// Use it to score all engines by a rule of your own. Only [`stamped`](Self::stamped) lengths have
+/// doubts (reasons why a match may be wrong), and so show whether a match is exact.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -144,10 +144,10 @@ pub(super) struct LengthStamp {
     pub(super) stamp: StreamStamp,
     pub(super) block_size: u32,
     pub(super) device_tokens: u32,
+    pub(super) doubts: Doubts,
 }
 
-/// The match of one stream in short form. It lacks the doubts, so it does not show whether it is
-/// exact.
+/// The match of one stream in short form.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub struct StampedLength<'a> {
@@ -161,6 +161,8 @@ pub struct StampedLength<'a> {
     pub block_size: u32,
     /// Generation, last applied batch and coverage of the stream.
     pub stamp: StreamStamp,
+    /// The doubts, as in [`WorkerMatch`].
+    pub doubts: Doubts,
 }
 
 /// A prefix length shared by all (stream, tier) pairs in the bit mask `tiers`, which covers up to
@@ -220,6 +222,7 @@ impl Lengths {
                     device_tokens: stamped.device_tokens as usize,
                     block_size: stamped.block_size,
                     stamp: stamped.stamp,
+                    doubts: stamped.doubts,
                 }),
         )
     }

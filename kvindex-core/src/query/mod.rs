@@ -43,11 +43,13 @@ mod hybrid;
 pub(crate) mod keys;
 mod layout_match;
 pub(crate) mod length_groups;
+mod match_doubts;
 mod measure;
 pub(crate) mod no_match;
 pub(crate) mod prompt;
 mod search;
 pub(crate) mod select;
+mod stamps;
 pub(crate) mod steps;
 mod stores;
 

@@ -18,7 +18,7 @@
 //!    streams of all shards so far.
 //! 3. **Describe** (`describe.rs`): reads the tiers, stamp (event position and coverage) and doubts
 //!    (reasons why a match may be wrong) of those streams. The results are built after the last
-//!    lock is released.
+//!    lock is released. `stamps.rs` describes all streams in short form, if the query asks for that.
 //!
 //! `explain.rs` runs the same steps and adds the reason why each match ends.
 
@@ -28,12 +28,13 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::answer::{Length, Lengths, Matches};
-use super::describe::{Survivor, stamp_lengths};
+use super::describe::Survivor;
 use super::explain::{Explanation, explain_matches};
 use super::hashed::HashedQuery;
 use super::held_prefix::{FoundPrefixes, HeldPrefix};
 use super::measure::Measured;
 use super::select::{Cutoff, best_streams};
+use super::stamps::stamp_lengths;
 use super::stores::StoreContents;
 use crate::index::Index;
 use crate::tree::owner_set::StreamNumber;
@@ -136,7 +137,7 @@ pub(crate) fn find(
                 continue;
             }
             if let Some(stamps) = &mut lengths.stamps {
-                stamp_lengths(&index, &scratch.measured, query.min_blocks, stamps);
+                stamp_lengths(&index, hashed, &mut scratch.measured, stamps);
             }
             let ids = Arc::clone(index.workers.ids());
             drop(index);

@@ -57,6 +57,7 @@ fn check_command(index: &KvIndex, command: &Command) -> usize {
                 .with_coverage(Coverage::Incomplete)
                 .with_is_mostly_unplaced(false)
                 .with_has_refused_blocks(false)
+                .with_has_hidden_blocks(true)
         });
         assert_eq!(found.stream(&id), stamp, "after {command:?}");
     }

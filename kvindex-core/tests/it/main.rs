@@ -17,6 +17,7 @@ mod fleets;
 mod formats;
 mod found_by_histories;
 mod hashes;
+mod hidden_blocks;
 mod histories;
 mod history;
 mod hostile;

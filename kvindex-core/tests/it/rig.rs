@@ -7,7 +7,7 @@ use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Group, Registration};
-use kvindex_core::internal::{Namespace, PreparedQuery, TierLengths, grouped_lengths};
+use kvindex_core::internal::{Namespace, PreparedQuery, TierLengths, Version, grouped_lengths};
 use kvindex_core::{
     BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter,
     KvEvent, KvIndex, Matches, Outcome, Prompt, Query, SequenceHash, StreamHasher, StreamId, Tier,
@@ -110,6 +110,15 @@ impl Rig {
     ) -> Outcome {
         let command = self.batch_as(worker, events, profile);
         self.index.apply(&command)
+    }
+
+    /// Applies a command by the rules of a cluster version.
+    pub(crate) fn apply_in(&self, version: Version, command: &Command) {
+        _ = self
+            .index
+            .internal()
+            .writer(0)
+            .apply(command, version, None);
     }
 
     pub(crate) fn next_batch(&mut self, worker: &str, events: Vec<KvEvent>) -> Command {
@@ -284,6 +293,7 @@ fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
             it.device_tokens,
             it.block_size,
             it.stamp,
+            it.doubts,
         )
     });
     let expected = all.workers.iter().map(|it| {
@@ -296,6 +306,7 @@ fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
             device_tokens,
             it.block_size,
             it.stream,
+            it.doubts,
         )
     });
     assert_eq!(

@@ -4,11 +4,12 @@
 
 use kvindex_core::engine::GroupKind;
 use kvindex_core::ids::Group;
+use kvindex_core::internal::Version;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::query::Reason;
 use kvindex_core::{
     BatchSeq, BlockRemoved, BlockStored, Coverage, Doubt, EngineBlockHash, EventBatch, IndexLimits,
-    KvEvent, KvIndex, Prompt, Query, WorkerMatch,
+    KvEvent, KvIndex, Prompt, Query, Tier, WorkerMatch,
 };
 
 use crate::rig::{MODEL, Rig, stream};
@@ -227,9 +228,56 @@ fn stream_is_marked_if_its_layout_cannot_be_followed() {
         assert_eq!(stamp.coverage, Coverage::Complete);
         let restored = KvIndex::restore(&engine.index.snapshot(), IndexLimits::default()).unwrap();
         assert_eq!(restored.stream(&stream("a")), Some(stamp));
-        engine.send(vec![KvEvent::AllBlocksCleared]);
-        assert!(!engine.is_mostly_unplaced());
     }
+}
+
+/// Returns an engine that is marked, although none of its blocks is unplaced any more.
+fn marked_and_cleared() -> Engine {
+    let mut engine = Engine::with_window(LARGE + SMALL, 1);
+    engine.serve(&prompt(1, 100 * LARGE + 1));
+    engine.send(vec![KvEvent::AllBlocksCleared]);
+    engine.send(Vec::new());
+    assert!(engine.is_mostly_unplaced());
+    engine
+}
+
+#[test]
+fn mark_of_a_layout_lasts_until_a_restart_or_a_gap() {
+    let engine = marked_and_cleared();
+    let tiers = engine.index.internal().mostly_unplaced_tiers(&stream("a"));
+    assert_eq!(tiers, [Tier::Device]);
+
+    let mut engine = marked_and_cleared();
+    engine.next_seq += 1;
+    engine.send(Vec::new());
+    assert!(!engine.is_mostly_unplaced());
+
+    let mut rig = Rig::new(&[]);
+    rig.index = marked_and_cleared().index;
+    rig.restart("a", 1);
+    assert!(!rig.index.stream(&stream("a")).unwrap().is_mostly_unplaced);
+}
+
+#[test]
+fn short_prompts_mark_a_mamba_hybrid_only_while_they_are_cached() {
+    let mut engine = Engine::with_mamba(0);
+    engine.serve(&prompt(1, LARGE + 1));
+    let hashes: Vec<_> = (1..=100).map(EngineBlockHash).collect();
+    let partial_blocks = BlockStored::new(hashes.clone(), Vec::new(), SMALL).with_group(Group(1));
+    engine.send(vec![KvEvent::BlockStored(partial_blocks)]);
+    assert!(engine.is_mostly_unplaced());
+    let evicted = BlockRemoved::new(hashes).with_group(Group(1));
+    engine.send(vec![KvEvent::BlockRemoved(evicted)]);
+    assert!(!engine.is_mostly_unplaced());
+}
+
+#[test]
+fn mark_follows_the_share_in_version_1() {
+    let mut rig = Rig::new(&[]);
+    rig.index = marked_and_cleared().index;
+    let batch = rig.next_batch("a", Vec::new());
+    rig.apply_in(Version(1), &batch);
+    assert!(!rig.index.stream(&stream("a")).unwrap().is_mostly_unplaced);
 }
 
 #[test]

@@ -146,6 +146,19 @@ pub fn evaluate_trust(stamp: &StreamStamp, source: &EventSource, node: NodeCondi
         generation: stamp.generation,
         applied: stamp.applied,
         lag: status.behind.unwrap_or_default(),
+        shows_evictions: shows_evictions(stamp, state, reason),
+    }
+}
+
+/// Returns true if the index has all blocks that are in use, up to the last second.
+#[inline]
+fn shows_evictions(stamp: &StreamStamp, state: TrustState, reason: Option<TrustReason>) -> bool {
+    use TrustReason::{Behind, MostlyUnplaced, RefusedBlocks};
+    match (state, reason) {
+        (TrustState::Live, _) => true,
+        (TrustState::Suspect | TrustState::Pending, _)
+        | (TrustState::Partial, Some(Behind | RefusedBlocks | MostlyUnplaced)) => false,
+        (TrustState::Partial, _) => !stamp.has_hidden_blocks,
     }
 }
 

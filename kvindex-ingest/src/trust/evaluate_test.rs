@@ -84,6 +84,27 @@ fn stream_with_unusable_events_is_partial_with_a_reason_of_its_own() {
 }
 
 #[test]
+fn evictions_show_only_while_no_blocks_in_use_are_unknown() {
+    let complete = stamp(Some(3), Complete);
+    let incomplete = stamp(Some(3), Incomplete);
+    for (stamp, shows_evictions) in [
+        (complete, true),
+        (incomplete, true),
+        (incomplete.with_has_hidden_blocks(true), false),
+        (incomplete.with_has_refused_blocks(true), false),
+        (complete.with_is_mostly_unplaced(true), false),
+        (stamp(Some(3), Suspect), false),
+        (stamp(None, Complete), false),
+    ] {
+        let up_to_date = trust(&stamp, |_| ());
+        assert_eq!(up_to_date.shows_evictions, shows_evictions, "{stamp:?}");
+        let behind = trust(&stamp, |status| status.phase = SyncPhase::CatchingUp);
+        let disconnected = trust(&stamp, |status| status.connected = false);
+        assert!(!behind.shows_evictions && !disconnected.shows_evictions);
+    }
+}
+
+#[test]
 fn stream_with_delayed_batches_is_suspect_at_any_coverage() {
     for coverage in [Complete, Incomplete] {
         let stamp = stamp(Some(3), coverage);

@@ -87,6 +87,12 @@ pub struct Trust {
     /// Age of the oldest batch that is known to exist and is not applied yet; zero if there is
     /// none.
     pub lag: Duration,
+    /// Whether a router can take a short match as a sign that the engine has evicted the rest. If
+    /// not, it should also count the prompts that it has sent there itself.
+    ///
+    /// This holds for a live stream. It also holds for an [incomplete](TrustReason::Incomplete) one,
+    /// unless missed events still [hide blocks](StreamStamp::has_hidden_blocks).
+    pub shows_evictions: bool,
 }
 
 impl Trust {
@@ -146,7 +152,7 @@ impl TrustedMatch {
     /// batch](Trust::applied), and no later batch was waiting: the stream is
     /// [live](TrustState::Live), and the match has no [doubts](WorkerMatch::doubts).
     ///
-    /// Route by the [state](Trust::state) instead, because some useful matches are never exact. By
+    /// Route by the [trust](Trust::shows_evictions) instead, because some useful matches are never exact. By
     /// default, hits at SGLang and hits with a LoRA adapter have the doubt
     /// [`HiddenIdentity`](kvindex_core::Doubt::HiddenIdentity): events do not show whether an
     /// SGLang request had an `extra_key`, or whether vLLM has loaded an adapter from another path

@@ -1,5 +1,7 @@
 //! Translates the queries of a dialect (another indexer's API) into kvindex's native queries.
 
+use std::collections::BTreeSet;
+
 use axum::http::{HeaderMap, HeaderValue};
 use kvindex_proto::v1;
 
@@ -11,6 +13,8 @@ use crate::config::ApiLimits;
 /// Response header with the worst trust state among the workers in an answer. The dialects' bodies
 /// have no field for it.
 const TRUST_HEADER: &str = "x-kvindex-trust";
+/// Response header with the doubts of the workers in an answer, if they have any.
+const DOUBTS_HEADER: &str = "x-kvindex-doubts";
 
 /// Result of a query.
 #[derive(Debug)]
@@ -81,6 +85,13 @@ impl QueryResult {
         });
         if let Some(word) = word {
             headers.insert(TRUST_HEADER, HeaderValue::from_static(word));
+        }
+        let doubts = self.workers.iter().flat_map(v1::WorkerMatch::doubts);
+        let names: BTreeSet<_> = doubts.map(v1::Doubt::name).collect();
+        if !names.is_empty() {
+            let list = names.into_iter().collect::<Vec<_>>().join(", ");
+            let value = HeaderValue::try_from(list).expect("the names are ASCII");
+            headers.insert(DOUBTS_HEADER, value);
         }
         headers
     }

@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::internal::StreamRef;
-use kvindex_core::query::StampedLength;
+use kvindex_core::query::{Doubts, StampedLength};
 use kvindex_core::state::StreamStamp;
 use kvindex_proto::v1;
 
 use super::TrustState;
 use super::registry::Registry;
-use super::trust::{StreamHealth, api_trust_state};
+use super::trust::{StreamHealth, api_doubts, api_trust_state};
 
 /// A stream's match. The default is that of a rank that has published nothing.
 #[derive(Default)]
@@ -19,6 +19,7 @@ struct Length {
     device_tokens: usize,
     block_size: u32,
     stamp: StreamStamp,
+    doubts: Doubts,
 }
 
 /// Groups streams with equal matches. Returns the groups, longest match first, and each stream's
@@ -36,12 +37,15 @@ pub(super) fn group_lengths<'a>(
     let mut states = Vec::new();
     let mut add = |stream: StreamRef<'_>, address: Option<&str>, length: Length| {
         let health = health(stream);
-        let state = health.trust(&length.stamp).state;
+        let trust = health.trust(&length.stamp);
+        let state = trust.state;
         let key = (
             Reverse((length.tokens, length.device_tokens)),
             length.block_size,
             state as u8,
             health.drained,
+            trust.shows_evictions,
+            length.doubts,
         );
         let entry = entries.entry(key).or_insert_with(|| v1::MatchLength {
             matched_tokens: length.tokens as u64,
@@ -49,6 +53,8 @@ pub(super) fn group_lengths<'a>(
             block_size: length.block_size,
             state: api_trust_state(state).into(),
             drained: health.drained,
+            shows_evictions: trust.shows_evictions,
+            doubts: api_doubts(length.doubts),
             ..v1::MatchLength::default()
         });
         entry.worker_ids.push(stream.worker.as_str().to_owned());
@@ -65,6 +71,7 @@ pub(super) fn group_lengths<'a>(
         device_tokens,
         block_size,
         stamp,
+        doubts,
         ..
     } in streams
     {
@@ -91,6 +98,7 @@ pub(super) fn group_lengths<'a>(
             device_tokens,
             block_size,
             stamp,
+            doubts,
         };
         add(StreamRef { worker, dp_rank }, address, length);
     }

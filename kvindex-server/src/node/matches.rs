@@ -29,8 +29,8 @@ pub(crate) struct StreamCondition {
     pub(crate) state: TrustState,
     pub(crate) is_connected: bool,
     pub(crate) has_missed_events: bool,
-    /// Whether the index has refused blocks, or cannot place most of them.
-    pub(crate) has_unusable_events: bool,
+    /// See [`Trust::shows_evictions`](kvindex_ingest::Trust::shows_evictions).
+    pub(crate) shows_evictions: bool,
     /// A counter that grows with each clear of the cache; 0 without missed events.
     pub(crate) clears: u64,
     pub(crate) generation: Generation,
@@ -100,11 +100,12 @@ impl Node {
                 worker: &stream.worker,
                 dp_rank: stream.dp_rank,
             });
+            let trust = health.trust(&stamp);
             StreamCondition {
-                state: health.trust(&stamp).state,
+                state: trust.state,
                 is_connected: health.is_connected(),
                 has_missed_events: false,
-                has_unusable_events: stamp.has_refused_blocks || stamp.is_mostly_unplaced,
+                shows_evictions: trust.shows_evictions,
                 clears: 0,
                 generation: stamp.generation,
                 block_size,

@@ -83,7 +83,7 @@ pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits
 pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
 pub(crate) use traffic::{TrafficCounts, TrafficKey, TrafficSelection};
 pub use transfers::ConfirmedTransfer;
-pub(crate) use trust::{TrustCounts, api_trust_state, lag_ms};
+pub(crate) use trust::{TrustCounts, api_doubt, api_doubts, api_trust_state, lag_ms};
 
 use apply::NodeWriter;
 use delays::Delays;

@@ -2,6 +2,8 @@
 //! cluster state, pushed streams, file descriptors and drains. The rules are in `kvindex-ingest`,
 //! so they also apply to programs that embed that crate.
 
+use kvindex_core::Doubt;
+use kvindex_core::query::Doubts;
 use kvindex_core::state::StreamStamp;
 use kvindex_ingest::internal::{
     EventSource, HashCheck, NodeConditions, evaluate_trust, stream_hash_check,
@@ -30,6 +32,28 @@ pub(crate) fn api_trust_state(state: TrustState) -> v1::TrustState {
         TrustState::Suspect => v1::TrustState::Suspect,
         TrustState::Partial => v1::TrustState::Partial,
         TrustState::Pending => v1::TrustState::Pending,
+    }
+}
+
+/// Converts doubts to their numbers in the API.
+pub(crate) fn api_doubts(doubts: Doubts) -> Vec<i32> {
+    doubts.iter().map(|doubt| api_doubt(doubt).into()).collect()
+}
+
+/// Converts a doubt to its API representation.
+#[deny(clippy::wildcard_enum_match_arm)]
+pub(crate) fn api_doubt(doubt: Doubt) -> v1::Doubt {
+    match doubt {
+        Doubt::HiddenIdentity => v1::Doubt::HiddenIdentity,
+        Doubt::RepeatedReports => v1::Doubt::RepeatedReports,
+        Doubt::UnknownGroups => v1::Doubt::UnknownGroups,
+        Doubt::UnplacedBlocks => v1::Doubt::UnplacedBlocks,
+        Doubt::SilentClear => v1::Doubt::SilentClear,
+        Doubt::GuessedChunk => v1::Doubt::GuessedChunk,
+        Doubt::OtherBlockSize => v1::Doubt::OtherBlockSize,
+        Doubt::ExternalStore => v1::Doubt::ExternalStore,
+        Doubt::AssumedFullAttention => v1::Doubt::AssumedFullAttention,
+        _ => v1::Doubt::Unspecified,
     }
 }
 

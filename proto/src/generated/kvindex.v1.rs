@@ -191,8 +191,7 @@ pub struct MatchResponse {
     )]
     pub prefix_hash: ::core::option::Option<u64>,
 }
-/// A match in short form, with all workers that have it. Doubts, tiers and the pool need the detailed form,
-/// `WorkerMatch`.
+/// A match in short form, with all workers that have it. Tiers and the pool need the detailed form, `WorkerMatch`.
 #[cfg_attr(
     feature = "server",
     derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema),
@@ -236,6 +235,17 @@ pub struct MatchLength {
     /// several times in an answer if ranks or workers share it.
     #[prost(string, repeated, tag = "10")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether a short match shows that the engines have evicted the rest, as in `WorkerMatch`.
+    #[prost(bool, tag = "11")]
+    pub shows_evictions: bool,
+    /// Why the match is uncertain, as in `WorkerMatch`.
+    #[prost(enumeration = "Doubt", repeated, tag = "12")]
+    #[cfg_attr(
+        feature = "server",
+        serde(with = "crate::json_words::Repeated::<Doubt>"),
+        schema(value_type = Vec<Doubt>)
+    )]
+    pub doubts: ::prost::alloc::vec::Vec<i32>,
 }
 /// The prefix in a pool: a store on tier `external` that the engines of a model share.
 #[cfg_attr(
@@ -395,6 +405,11 @@ pub struct WorkerMatch {
     /// Whether routers must send no new requests to the worker.
     #[prost(bool, tag = "20")]
     pub drained: bool,
+    /// Whether a short match shows that the engine has evicted the rest. If not, a router should also count what it has
+    /// sent there itself. True if `trust` is `live`. In the lasting state `partial`, it is true unless the index cannot
+    /// follow the model, has lost events or blocks in the last three minutes, or lacks prefixes that are in use.
+    #[prost(bool, tag = "21")]
+    pub shows_evictions: bool,
 }
 /// A Kubernetes pod.
 #[cfg_attr(

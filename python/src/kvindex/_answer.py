@@ -54,7 +54,7 @@ class Known:
         this model, or that a filter excludes it.
 
         If several data-parallel ranks or workers share the name, the result is their longest match, and holds only for
-        its `dp_rank`. Pass a `dp_rank` to get another. Only the matches in `workers` have doubts, labels and all tiers.
+        its `dp_rank`. Pass a `dp_rank` to get another. Only the matches in `workers` have labels and all tiers.
         """
         address = _host_and_port(name)
         # Addresses come first: a worker's id is often the address of only its first rank.
@@ -105,6 +105,8 @@ class Known:
             uncached_tokens=max(self.response.prompt_tokens - source.matched_tokens, 0),
             tiers=[device],
             trust=v1.Trust(state=source.state, generation=source.generations[position]),
+            shows_evictions=source.shows_evictions,
+            doubts=source.doubts,
             drained=source.drained,
             sample_id=source.sample_id,
         )

@@ -822,8 +822,7 @@ func (x *MatchResponse) GetPrefixHash() uint64 {
 	return 0
 }
 
-// A match in short form, with all workers that have it. Doubts, tiers and the pool need the detailed form,
-// `WorkerMatch`.
+// A match in short form, with all workers that have it. Tiers and the pool need the detailed form, `WorkerMatch`.
 type MatchLength struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Length of the longest cached prefix without a missing block, in tokens.
@@ -846,7 +845,11 @@ type MatchLength struct {
 	SampleId uint64 `protobuf:"varint,9,opt,name=sample_id,json=sampleId,proto3" json:"sample_id,omitempty"`
 	// The address for each of `worker_ids`, as in `WorkerMatch`; empty for a worker without one. An address appears
 	// several times in an answer if ranks or workers share it.
-	Addresses     []string `protobuf:"bytes,10,rep,name=addresses,proto3" json:"addresses,omitempty"`
+	Addresses []string `protobuf:"bytes,10,rep,name=addresses,proto3" json:"addresses,omitempty"`
+	// Whether a short match shows that the engines have evicted the rest, as in `WorkerMatch`.
+	ShowsEvictions bool `protobuf:"varint,11,opt,name=shows_evictions,json=showsEvictions,proto3" json:"shows_evictions,omitempty"`
+	// Why the match is uncertain, as in `WorkerMatch`.
+	Doubts        []Doubt `protobuf:"varint,12,rep,packed,name=doubts,proto3,enum=kvindex.v1.Doubt" json:"doubts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -947,6 +950,20 @@ func (x *MatchLength) GetSampleId() uint64 {
 func (x *MatchLength) GetAddresses() []string {
 	if x != nil {
 		return x.Addresses
+	}
+	return nil
+}
+
+func (x *MatchLength) GetShowsEvictions() bool {
+	if x != nil {
+		return x.ShowsEvictions
+	}
+	return false
+}
+
+func (x *MatchLength) GetDoubts() []Doubt {
+	if x != nil {
+		return x.Doubts
 	}
 	return nil
 }
@@ -1213,9 +1230,13 @@ type WorkerMatch struct {
 	// Identifies the query in `Report` for five minutes. 0 unless the query has `will_report` and was sampled.
 	SampleId uint64 `protobuf:"varint,19,opt,name=sample_id,json=sampleId,proto3" json:"sample_id,omitempty"`
 	// Whether routers must send no new requests to the worker.
-	Drained       bool `protobuf:"varint,20,opt,name=drained,proto3" json:"drained,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Drained bool `protobuf:"varint,20,opt,name=drained,proto3" json:"drained,omitempty"`
+	// Whether a short match shows that the engine has evicted the rest. If not, a router should also count what it has
+	// sent there itself. True if `trust` is `live`. In the lasting state `partial`, it is true unless the index cannot
+	// follow the model, has lost events or blocks in the last three minutes, or lacks prefixes that are in use.
+	ShowsEvictions bool `protobuf:"varint,21,opt,name=shows_evictions,json=showsEvictions,proto3" json:"shows_evictions,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *WorkerMatch) Reset() {
@@ -1377,6 +1398,13 @@ func (x *WorkerMatch) GetSampleId() uint64 {
 func (x *WorkerMatch) GetDrained() bool {
 	if x != nil {
 		return x.Drained
+	}
+	return false
+}
+
+func (x *WorkerMatch) GetShowsEvictions() bool {
+	if x != nil {
+		return x.ShowsEvictions
 	}
 	return false
 }
@@ -2019,7 +2047,7 @@ const file_kvindex_v1_match_proto_rawDesc = "" +
 	"_freshnessB\v\n" +
 	"\t_no_matchB\a\n" +
 	"\x05_poolB\x0e\n" +
-	"\f_prefix_hash\"\xd7\x02\n" +
+	"\f_prefix_hash\"\xab\x03\n" +
 	"\vMatchLength\x12%\n" +
 	"\x0ematched_tokens\x18\x01 \x01(\x04R\rmatchedTokens\x12#\n" +
 	"\rdevice_tokens\x18\x02 \x01(\x04R\fdeviceTokens\x12\x1d\n" +
@@ -2033,7 +2061,9 @@ const file_kvindex_v1_match_proto_rawDesc = "" +
 	"\vgenerations\x18\b \x03(\x04R\vgenerations\x12\x1b\n" +
 	"\tsample_id\x18\t \x01(\x04R\bsampleId\x12\x1c\n" +
 	"\taddresses\x18\n" +
-	" \x03(\tR\taddresses\"\xb1\x02\n" +
+	" \x03(\tR\taddresses\x12'\n" +
+	"\x0fshows_evictions\x18\v \x01(\bR\x0eshowsEvictions\x12)\n" +
+	"\x06doubts\x18\f \x03(\x0e2\x11.kvindex.v1.DoubtR\x06doubts\"\xb1\x02\n" +
 	"\tPoolMatch\x12\x17\n" +
 	"\apool_id\x18\x01 \x01(\tR\x06poolId\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.kvindex.v1.PoolStateR\x05state\x12\x16\n" +
@@ -2053,7 +2083,7 @@ const file_kvindex_v1_match_proto_rawDesc = "" +
 	"\x06age_ms\x18\x01 \x01(\x04H\x00R\x05ageMs\x88\x01\x01\x12%\n" +
 	"\x0eentries_behind\x18\x02 \x01(\x04R\rentriesBehind\x12\x18\n" +
 	"\aapplied\x18\x03 \x03(\x12R\aappliedB\t\n" +
-	"\a_age_ms\"\xb8\x06\n" +
+	"\a_age_ms\"\xe1\x06\n" +
 	"\vWorkerMatch\x12\x1b\n" +
 	"\tworker_id\x18\x01 \x01(\tR\bworkerId\x12\x1d\n" +
 	"\aaddress\x18\x02 \x01(\tH\x00R\aaddress\x88\x01\x01\x12&\n" +
@@ -2075,7 +2105,8 @@ const file_kvindex_v1_match_proto_rawDesc = "" +
 	"\x06doubts\x18\x11 \x03(\x0e2\x11.kvindex.v1.DoubtR\x06doubts\x12-\n" +
 	"\x10with_pool_tokens\x18\x12 \x01(\x04H\x05R\x0ewithPoolTokens\x88\x01\x01\x12\x1b\n" +
 	"\tsample_id\x18\x13 \x01(\x04R\bsampleId\x12\x18\n" +
-	"\adrained\x18\x14 \x01(\bR\adrained\x1a9\n" +
+	"\adrained\x18\x14 \x01(\bR\adrained\x12'\n" +
+	"\x0fshows_evictions\x18\x15 \x01(\bR\x0eshowsEvictions\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\n" +
@@ -2222,26 +2253,27 @@ var file_kvindex_v1_match_proto_depIdxs = []int32{
 	10, // 9: kvindex.v1.MatchResponse.pool:type_name -> kvindex.v1.PoolMatch
 	9,  // 10: kvindex.v1.MatchResponse.lengths:type_name -> kvindex.v1.MatchLength
 	1,  // 11: kvindex.v1.MatchLength.state:type_name -> kvindex.v1.TrustState
-	4,  // 12: kvindex.v1.PoolMatch.state:type_name -> kvindex.v1.PoolState
-	24, // 13: kvindex.v1.PoolMatch.hosts:type_name -> kvindex.v1.PoolMatch.HostsEntry
-	3,  // 14: kvindex.v1.NoMatch.reason:type_name -> kvindex.v1.NoMatchReason
-	14, // 15: kvindex.v1.WorkerMatch.pod:type_name -> kvindex.v1.Pod
-	15, // 16: kvindex.v1.WorkerMatch.tiers:type_name -> kvindex.v1.TierMatch
-	16, // 17: kvindex.v1.WorkerMatch.trust:type_name -> kvindex.v1.Trust
-	25, // 18: kvindex.v1.WorkerMatch.labels:type_name -> kvindex.v1.WorkerMatch.LabelsEntry
-	2,  // 19: kvindex.v1.WorkerMatch.doubts:type_name -> kvindex.v1.Doubt
-	1,  // 20: kvindex.v1.Trust.state:type_name -> kvindex.v1.TrustState
-	13, // 21: kvindex.v1.GroupMatch.prefill:type_name -> kvindex.v1.WorkerMatch
-	13, // 22: kvindex.v1.GroupMatch.decode:type_name -> kvindex.v1.WorkerMatch
-	7,  // 23: kvindex.v1.MatchBatchRequest.requests:type_name -> kvindex.v1.MatchRequest
-	21, // 24: kvindex.v1.MatchBatchResponse.results:type_name -> kvindex.v1.MatchResult
-	8,  // 25: kvindex.v1.MatchResult.response:type_name -> kvindex.v1.MatchResponse
-	22, // 26: kvindex.v1.MatchResult.error:type_name -> kvindex.v1.Error
-	27, // [27:27] is the sub-list for method output_type
-	27, // [27:27] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	2,  // 12: kvindex.v1.MatchLength.doubts:type_name -> kvindex.v1.Doubt
+	4,  // 13: kvindex.v1.PoolMatch.state:type_name -> kvindex.v1.PoolState
+	24, // 14: kvindex.v1.PoolMatch.hosts:type_name -> kvindex.v1.PoolMatch.HostsEntry
+	3,  // 15: kvindex.v1.NoMatch.reason:type_name -> kvindex.v1.NoMatchReason
+	14, // 16: kvindex.v1.WorkerMatch.pod:type_name -> kvindex.v1.Pod
+	15, // 17: kvindex.v1.WorkerMatch.tiers:type_name -> kvindex.v1.TierMatch
+	16, // 18: kvindex.v1.WorkerMatch.trust:type_name -> kvindex.v1.Trust
+	25, // 19: kvindex.v1.WorkerMatch.labels:type_name -> kvindex.v1.WorkerMatch.LabelsEntry
+	2,  // 20: kvindex.v1.WorkerMatch.doubts:type_name -> kvindex.v1.Doubt
+	1,  // 21: kvindex.v1.Trust.state:type_name -> kvindex.v1.TrustState
+	13, // 22: kvindex.v1.GroupMatch.prefill:type_name -> kvindex.v1.WorkerMatch
+	13, // 23: kvindex.v1.GroupMatch.decode:type_name -> kvindex.v1.WorkerMatch
+	7,  // 24: kvindex.v1.MatchBatchRequest.requests:type_name -> kvindex.v1.MatchRequest
+	21, // 25: kvindex.v1.MatchBatchResponse.results:type_name -> kvindex.v1.MatchResult
+	8,  // 26: kvindex.v1.MatchResult.response:type_name -> kvindex.v1.MatchResponse
+	22, // 27: kvindex.v1.MatchResult.error:type_name -> kvindex.v1.Error
+	28, // [28:28] is the sub-list for method output_type
+	28, // [28:28] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_kvindex_v1_match_proto_init() }

@@ -13,16 +13,16 @@ const HEADER: usize = 24;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EnvelopeFormat {
     pub(crate) magic: &'static [u8; 8],
-    /// The version that is written, and the only one that is read.
-    pub(crate) version: u16,
+    /// The newest version that is read. The first one is 1.
+    pub(crate) newest: u16,
 }
 
 impl EnvelopeFormat {
-    /// Serializes a body as msgpack, structs as arrays, and returns it in an envelope.
-    pub(crate) fn encode(self, body: &impl Serialize) -> Vec<u8> {
+    /// Serializes a body as msgpack, structs as arrays, and returns it in an envelope of `version`.
+    pub(crate) fn encode(self, version: u16, body: &impl Serialize) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.extend_from_slice(self.magic);
-        bytes.extend_from_slice(&self.version.to_le_bytes());
+        bytes.extend_from_slice(&version.to_le_bytes());
         bytes.resize(HEADER, 0);
         // Cannot fail: writing to memory always succeeds, and all map keys are strings.
         let _ = rmp_serde::encode::write(&mut bytes, body);
@@ -44,10 +44,10 @@ impl EnvelopeFormat {
             return Err(SnapshotError::NotASnapshot);
         }
         let version = u16::from_le_bytes([header[8], header[9]]);
-        if version != self.version {
+        if !(1..=self.newest).contains(&version) {
             return Err(SnapshotError::Version {
                 found: version,
-                read: self.version,
+                read: self.newest,
             });
         }
         let length = header

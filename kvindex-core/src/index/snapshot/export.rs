@@ -1,8 +1,8 @@
 //! Writes a snapshot: lists the blocks of each owner, and sorts them by run.
 
+use super::Snapshot;
 use super::pieces::{StreamRange, exported_streams};
 use super::records::{OwnerRecord, StreamRecord, WorkerRecord};
-use super::{ENVELOPE, Snapshot};
 use crate::containers::Map;
 use crate::hash::EngineBlockHash;
 use crate::ids::WorkerId;
@@ -68,7 +68,7 @@ pub(crate) fn export<'w>(
     ranges
         .chunk_by(|a, b| a.range.start.run == b.range.start.run)
         .for_each(|ranges| export.add_run(ranges));
-    ENVELOPE.encode(&export.snapshot)
+    export.snapshot.encode()
 }
 
 impl Export<'_> {

@@ -1,6 +1,6 @@
 //! A piece that cannot be imported whole is refused. Extreme states are not such pieces.
 
-use super::{ENVELOPE, Snapshot, SnapshotError};
+use super::{Snapshot, SnapshotError};
 use crate::sharded::StreamRange;
 use crate::{
     BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent, KvIndex,
@@ -41,7 +41,7 @@ fn index_with(workers: &[&str], batches: u64) -> KvIndex {
 fn piece(change: impl FnOnce(&mut Snapshot)) -> Vec<u8> {
     let mut snapshot = Snapshot::decode_one(&index_with(&["a"], 2).snapshot()).unwrap();
     change(&mut snapshot);
-    ENVELOPE.encode(&snapshot)
+    snapshot.encode()
 }
 
 /// Imports a piece that covers all streams of its workers.

@@ -107,5 +107,6 @@ fn migrate_stream(older: OlderStream, spec: &WorkerSpec) -> StreamRecord {
         // The stream's next batch sets this.
         is_mostly_unplaced: false,
         has_refused_blocks: false,
+        gap: None,
     }
 }

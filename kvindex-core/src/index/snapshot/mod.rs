@@ -30,7 +30,7 @@ use records::{StreamRecord, WorkerRecord};
 
 const ENVELOPE: EnvelopeFormat = EnvelopeFormat {
     magic: b"KVXSNAP\0",
-    version: 1,
+    newest: 2,
 };
 
 /// Why bytes cannot be read as a snapshot.
@@ -41,11 +41,11 @@ pub enum SnapshotError {
     #[error("not a kvindex snapshot")]
     NotASnapshot,
     /// The snapshot has another format version.
-    #[error("the snapshot has format version {found}, this program reads version {read}")]
+    #[error("the snapshot has format version {found}, this program reads up to version {read}")]
     Version {
         /// Format version of the snapshot.
         found: u16,
-        /// Format version that this program reads.
+        /// Newest format version that this program reads.
         read: u16,
     },
     /// The snapshot is truncated or corrupt.
@@ -174,6 +174,15 @@ impl Snapshot {
             own: Vec::new(),
             ancestors: Vec::new(),
         }
+    }
+
+    /// Returns the snapshot in an envelope of the oldest version that can express it. Entries of
+    /// version 1 produce only such states, so older nodes read all snapshots until the cluster's
+    /// version rises.
+    fn encode(&self) -> Vec<u8> {
+        let mut streams = self.workers.iter().flat_map(|worker| &worker.streams);
+        let needs_version_2 = streams.any(|stream| stream.gap.is_some());
+        ENVELOPE.encode(if needs_version_2 { 2 } else { 1 }, self)
     }
 
     /// Returns the run at `at` and the offsets of the next run, or `None` if the columns are

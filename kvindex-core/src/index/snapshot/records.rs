@@ -41,6 +41,16 @@ pub(crate) struct StreamRecord {
     pub(super) has_host_tier: bool,
     pub(super) is_mostly_unplaced: bool,
     pub(super) has_refused_blocks: bool,
+    /// Only the rules of version 2 set this. A record without it has the layout of version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) gap: Option<GapRecord>,
+}
+
+/// The effect of a stream's latest gap on its matches.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct GapRecord {
+    hidden_until_ms: u64,
+    has_hidden_blocks: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -85,6 +95,10 @@ impl StreamRecord {
             has_host_tier: stream.has_host_tier,
             is_mostly_unplaced: stream.stamp.is_mostly_unplaced,
             has_refused_blocks: stream.stamp.has_refused_blocks,
+            gap: stream.hidden_until_ms.map(|hidden_until_ms| GapRecord {
+                hidden_until_ms,
+                has_hidden_blocks: stream.stamp.has_hidden_blocks,
+            }),
         }
     }
 
@@ -115,6 +129,7 @@ impl StreamRecord {
         stream.cleared_by_operator = self.cleared_by_operator;
         stream.groups = self.groups.clone();
         stream.report_mode = self.reports;
+        stream.hidden_until_ms = self.gap.map(|gap| gap.hidden_until_ms);
         stream.stamp = StreamStamp {
             generation: self.generation,
             applied: self.applied,
@@ -123,6 +138,9 @@ impl StreamRecord {
             payload_digest: self.payload_digest,
             is_mostly_unplaced: self.is_mostly_unplaced,
             has_refused_blocks: self.has_refused_blocks,
+            has_hidden_blocks: self
+                .gap
+                .map_or(stream.needs_recovery(), |gap| gap.has_hidden_blocks),
         };
         stream_number
     }

@@ -304,6 +304,7 @@ impl Workers {
             has_host_tier: false,
             silent_clear: false,
             missed_events: false,
+            hidden_until_ms: None,
             cleared_by_operator: false,
             clears: 0,
             has_recovered_blocks: false,

@@ -128,7 +128,7 @@ impl EntryEncoder {
             Body::Plain(&self.commands)
         };
         #[cfg(kvindex_next_version)]
-        if version == Version(2) {
+        if version == Version::NEWEST {
             return postcard::to_stdvec(&(version, u8::MAX, body))
                 .map(Bytes::from)
                 .map_err(invalid);
@@ -147,7 +147,9 @@ pub fn decode(entry: &[u8]) -> Result<Entry, CodecError> {
     let (version, body) = match entry {
         [] | [0, ..] => return Err(invalid("no format version")),
         #[cfg(kvindex_next_version)]
-        [2, u8::MAX, body @ ..] => (Version(2), body),
+        [version, u8::MAX, body @ ..] if Version(*version) == Version::NEWEST => {
+            (Version::NEWEST, body)
+        }
         [version, body @ ..] => (Version(*version), body),
     };
     Versions::OWN.check(version)?;

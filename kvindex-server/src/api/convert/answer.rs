@@ -5,7 +5,7 @@ use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::ItemForm;
 use kvindex_core::internal::Namespace;
 use kvindex_core::query::{NoMatch, Reason, TierMatch};
-use kvindex_core::{Doubt, EngineKind, WorkerMatch, WorkerSpec};
+use kvindex_core::{EngineKind, WorkerMatch, WorkerSpec};
 use kvindex_ingest::internal::HashCheck;
 use kvindex_proto::internal::Encoded;
 use kvindex_proto::v1;
@@ -19,7 +19,8 @@ use crate::config::PoolConfig;
 use crate::hits::{HotPrefix, HotTenant};
 use crate::node::{
     EngineProblem, EngineReport, ExplainResult, ExplainedWorker, FeedEvent, FeedKind, FindResult,
-    GroupBest, ListedWorker, Trust, TrustedMatch, WorkerOrigin, api_trust_state, lag_ms,
+    GroupBest, ListedWorker, Trust, TrustedMatch, WorkerOrigin, api_doubt, api_doubts,
+    api_trust_state, lag_ms,
 };
 use crate::pool::{PoolAnswer, PoolState};
 use kvindex_engines::workers::WorkerDefinition;
@@ -357,10 +358,8 @@ fn worker_match(
         tiers: tiers.iter().map(tier).collect(),
         trust: Some(trust(&found.trust)),
         drained: found.drained,
-        doubts: doubts
-            .iter()
-            .map(|doubt| match_doubt(doubt).into())
-            .collect(),
+        shows_evictions: found.trust.shows_evictions,
+        doubts: api_doubts(*doubts),
         with_pool_tokens: pool
             .and_then(|pool| pool.reachable_tokens(&found.matched))
             .map(|tokens| tokens as u64),
@@ -428,8 +427,9 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
     });
     doubts
         .iter()
-        .for_each(|doubt| worker.number(17, match_doubt(doubt) as u64));
+        .for_each(|doubt| worker.number(17, api_doubt(doubt) as u64));
     worker.number(20, found.drained.into());
+    worker.number(21, found.trust.shows_evictions.into());
 }
 
 fn pod(pod: &kvindex_core::worker::PodRef) -> v1::Pod {
@@ -686,22 +686,6 @@ fn no_match_reason(reason: &NoMatch) -> v1::NoMatchReason {
     }
 }
 
-#[deny(clippy::wildcard_enum_match_arm)]
-fn match_doubt(doubt: Doubt) -> v1::Doubt {
-    match doubt {
-        Doubt::HiddenIdentity => v1::Doubt::HiddenIdentity,
-        Doubt::RepeatedReports => v1::Doubt::RepeatedReports,
-        Doubt::UnknownGroups => v1::Doubt::UnknownGroups,
-        Doubt::UnplacedBlocks => v1::Doubt::UnplacedBlocks,
-        Doubt::SilentClear => v1::Doubt::SilentClear,
-        Doubt::GuessedChunk => v1::Doubt::GuessedChunk,
-        Doubt::OtherBlockSize => v1::Doubt::OtherBlockSize,
-        Doubt::ExternalStore => v1::Doubt::ExternalStore,
-        Doubt::AssumedFullAttention => v1::Doubt::AssumedFullAttention,
-        _ => v1::Doubt::Unspecified,
-    }
-}
-
 fn hash_check(check: HashCheck) -> v1::HashCheck {
     match check {
         HashCheck::Unchecked => v1::HashCheck::Unchecked,
@@ -755,10 +739,13 @@ mod tests {
         matched.tiers = tiers
             .map(|tier| TierMatch::new(tier, blocks, blocks))
             .collect();
-        matched.doubts = [Doubt::SilentClear, Doubt::GuessedChunk]
-            .into_iter()
-            .take(blocks)
-            .collect();
+        matched.doubts = [
+            kvindex_core::Doubt::SilentClear,
+            kvindex_core::Doubt::GuessedChunk,
+        ]
+        .into_iter()
+        .take(blocks)
+        .collect();
         let conditions = NodeConditions::default();
         let mut trust = evaluate_trust(&matched.stream, &EventSource::Pushed, conditions);
         trust.state = TrustState::Live;
@@ -766,6 +753,7 @@ mod tests {
         trust.applied = Some(BatchSeq(0));
         trust.lag = std::time::Duration::from_millis(5);
         trust.reason = Some(TrustReason::AnotherRank);
+        trust.shows_evictions = blocks > 0;
         TrustedMatch {
             matched,
             trust,

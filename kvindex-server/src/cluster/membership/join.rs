@@ -373,10 +373,13 @@ impl Cluster {
             tracing::warn!(%error, "first election failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let change = DirectoryChange::Found {
-            nodes,
-            version: Versions::OWN.oldest,
+        // Other founders may be older. The version rises once all of them have responded.
+        let version = if nodes.len() == 1 {
+            Versions::OWN.newest
+        } else {
+            Versions::OWN.oldest
         };
+        let change = DirectoryChange::Found { nodes, version };
         while let Err(error) = self.change_directory(change.clone()).await {
             tracing::debug!(%error, "writing the directory failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;

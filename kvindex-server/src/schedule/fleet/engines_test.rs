@@ -209,6 +209,31 @@ async fn cache_is_unseen_after_missed_events_and_its_matches_still_count() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cache_is_seen_again_after_a_clear_and_unseen_after_the_next_gap() {
+    let rig = EnginesRig::new();
+    let is_seen = async || {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let unseen = rig.prepare(CandidateSource::Workers).offer.unseen_caches;
+        !unseen.contains(rig.fleet().engines()[7].id)
+    };
+    rig.store_prompt_in_batch(7, 1, BatchSeq(50));
+    assert!(!is_seen().await);
+    rig.publish(7, 1, BatchSeq(51), KvEvent::AllBlocksCleared);
+    assert!(is_seen().await);
+    let outcome = rig.engines.node.index().apply(&Command::Gap {
+        stream: StreamId::new(WorkerId::new(name(7)).unwrap(), DpRank(0)),
+        generation: Generation(1),
+        first: BatchSeq(52),
+        last: BatchSeq(59),
+        policy: GapPolicy::Purge,
+        at_ms: 0,
+        registration: Registration(0),
+    });
+    assert_eq!(outcome.other_registration, 0);
+    assert!(!is_seen().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn cache_is_unseen_if_the_index_cannot_use_its_events() {
     let hashes: Vec<_> = (100..200).map(EngineBlockHash).collect();
     let without_tokens = BlockStored::new(hashes.clone(), Vec::new(), 4);

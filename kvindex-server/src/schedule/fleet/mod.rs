@@ -49,8 +49,8 @@ pub(crate) struct ModelFleet {
     pub(crate) unusable: EngineSet,
     /// The engines that have sent events.
     pub(crate) indexed: EngineSet,
-    /// The engines that have sent KV events, all of which the index has received and can use. For
-    /// any other engine, the index may lack some cached blocks.
+    /// The engines whose matches show evictions. For any other engine, the index may lack blocks
+    /// that are in use.
     pub(crate) seen: EngineSet,
     pub(crate) suspect: EngineSet,
     pub(crate) peers: FleetPeers,
@@ -184,9 +184,9 @@ impl ModelFleet {
             self.trust_counts[stream.state as usize] += 1;
             if stream.state != TrustState::Pending {
                 self.indexed.insert(engine.id);
-                if !stream.has_missed_events && !stream.has_unusable_events {
-                    self.seen.insert(engine.id);
-                }
+            }
+            if stream.shows_evictions {
+                self.seen.insert(engine.id);
             }
             if stream.state == TrustState::Suspect {
                 self.suspect.insert(engine.id);

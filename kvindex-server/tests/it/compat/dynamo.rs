@@ -317,6 +317,23 @@ async fn trust_covers_only_the_instances_in_the_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn header_names_the_doubts_of_an_answer() {
+    let (server, engines, mut tokens) = two_instances().await;
+    wait_for_answer(&server, "/query", &query(&tokens), &two_answers()).await;
+    tokens.extend(112..116);
+    let doubts = async || {
+        let request = server.request("POST", "/query").json(&query(&tokens));
+        request.send().await.header("x-kvindex-doubts").to_owned()
+    };
+    assert!(!doubts().await.contains("external_store"));
+    engines[0].publish(&[Event::stored(&[4], &tokens[12..]).after(3).on("STORAGE")]);
+    kvindex_testkit::wait::until("the header has the doubt", async || {
+        doubts().await.contains("external_store")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn name_of_the_model_field_selects_dynamo_or_mooncake() {
     let server = server(Dialects::Both).await;
     let first = EventSocket::start();

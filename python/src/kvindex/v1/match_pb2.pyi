@@ -181,7 +181,7 @@ class MatchResponse(_message.Message):
     def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ..., pool: _Optional[_Union[PoolMatch, _Mapping]] = ..., lengths: _Optional[_Iterable[_Union[MatchLength, _Mapping]]] = ..., prefix_hash: _Optional[int] = ...) -> None: ...
 
 class MatchLength(_message.Message):
-    __slots__ = ("matched_tokens", "device_tokens", "block_size", "state", "drained", "worker_ids", "dp_ranks", "generations", "sample_id", "addresses")
+    __slots__ = ("matched_tokens", "device_tokens", "block_size", "state", "drained", "worker_ids", "dp_ranks", "generations", "sample_id", "addresses", "shows_evictions", "doubts")
     MATCHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -192,6 +192,8 @@ class MatchLength(_message.Message):
     GENERATIONS_FIELD_NUMBER: _ClassVar[int]
     SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    SHOWS_EVICTIONS_FIELD_NUMBER: _ClassVar[int]
+    DOUBTS_FIELD_NUMBER: _ClassVar[int]
     matched_tokens: int
     device_tokens: int
     block_size: int
@@ -202,7 +204,9 @@ class MatchLength(_message.Message):
     generations: _containers.RepeatedScalarFieldContainer[int]
     sample_id: int
     addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, matched_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[TrustState, str]] = ..., drained: bool = ..., worker_ids: _Optional[_Iterable[str]] = ..., dp_ranks: _Optional[_Iterable[int]] = ..., generations: _Optional[_Iterable[int]] = ..., sample_id: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    shows_evictions: bool
+    doubts: _containers.RepeatedScalarFieldContainer[Doubt]
+    def __init__(self, matched_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[TrustState, str]] = ..., drained: bool = ..., worker_ids: _Optional[_Iterable[str]] = ..., dp_ranks: _Optional[_Iterable[int]] = ..., generations: _Optional[_Iterable[int]] = ..., sample_id: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., shows_evictions: bool = ..., doubts: _Optional[_Iterable[_Union[Doubt, str]]] = ...) -> None: ...
 
 class PoolMatch(_message.Message):
     __slots__ = ("pool_id", "state", "reason", "matched_tokens", "age_ms", "hosts")
@@ -246,7 +250,7 @@ class Freshness(_message.Message):
     def __init__(self, age_ms: _Optional[int] = ..., entries_behind: _Optional[int] = ..., applied: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WorkerMatch(_message.Message):
-    __slots__ = ("worker_id", "address", "pod", "service", "role", "pd_group", "model", "dp_rank", "block_size", "matched_blocks", "matched_tokens", "uncached_tokens", "tiers", "trust", "labels", "doubts", "with_pool_tokens", "sample_id", "drained")
+    __slots__ = ("worker_id", "address", "pod", "service", "role", "pd_group", "model", "dp_rank", "block_size", "matched_blocks", "matched_tokens", "uncached_tokens", "tiers", "trust", "labels", "doubts", "with_pool_tokens", "sample_id", "drained", "shows_evictions")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -273,6 +277,7 @@ class WorkerMatch(_message.Message):
     WITH_POOL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
     DRAINED_FIELD_NUMBER: _ClassVar[int]
+    SHOWS_EVICTIONS_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     address: str
     pod: Pod
@@ -292,7 +297,8 @@ class WorkerMatch(_message.Message):
     with_pool_tokens: int
     sample_id: int
     drained: bool
-    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[_Union[Doubt, str]]] = ..., with_pool_tokens: _Optional[int] = ..., sample_id: _Optional[int] = ..., drained: bool = ...) -> None: ...
+    shows_evictions: bool
+    def __init__(self, worker_id: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., model: _Optional[str] = ..., dp_rank: _Optional[int] = ..., block_size: _Optional[int] = ..., matched_blocks: _Optional[int] = ..., matched_tokens: _Optional[int] = ..., uncached_tokens: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[TierMatch, _Mapping]]] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., doubts: _Optional[_Iterable[_Union[Doubt, str]]] = ..., with_pool_tokens: _Optional[int] = ..., sample_id: _Optional[int] = ..., drained: bool = ..., shows_evictions: bool = ...) -> None: ...
 
 class Pod(_message.Message):
     __slots__ = ("namespace", "name", "uid")
