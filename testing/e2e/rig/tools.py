@@ -453,10 +453,12 @@ def model_files(name, model, patterns="*.json"):
     """Returns a tool with files of a model; by default only its configuration and tokenizer."""
     arguments = f"{model!r}, allow_patterns={patterns!r}, local_dir='files'"
     call = f"hub.snapshot_download({arguments})"
+    # A mirror may be slow. The environment's timeout is replaced, because httpcore2 2.19 fails on one of over 24 days.
+    timeout = "import os; os.environ['HF_HUB_ETAG_TIMEOUT'] = '1800'"
     return Tool(
         name,
         wheels=("huggingface_hub",),
-        download=("-c", f"import huggingface_hub as hub; {call}"),
+        download=("-c", f"{timeout}; import huggingface_hub as hub; {call}"),
     )
 
 
