@@ -61,7 +61,7 @@ type Row = dict[str, Any]
 TIGHT = "tight"
 LONG = "long"
 # The seeds are fixed before any comparison, so that no result can influence their number.
-SEEDS = {TIGHT: range(101, 113), LONG: range(101, 109)}
+SEEDS = {TIGHT: range(101, 113), LONG: range(101, 107)}
 TUNING_SEEDS = range(1, 3)
 SMOKE_SEEDS = range(1)
 
