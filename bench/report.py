@@ -244,11 +244,35 @@ def replica_rows():
     for title, router in routers.items():
         row = {"hit rate, and mean TTFT": title}
         for column, situation in situations.items():
+            if "tight" in column and router.startswith("4 kvindex routers"):
+                # The paired runs have these figures, on other seeds.
+                row[column] = None
+                continue
             result = find_row("replicas.json", situation, {"router": router})
             row[column] = (
                 f"{result['hit rate, %']:.0f} %, {result['mean TTFT, s']:.2f} s"
             )
         yield row
+
+
+def paired_rows():
+    comparisons = {
+        "long": ("long conversations of agents", "a shared sticky table"),
+        "tight": ("chats with tight caches", "kvindex's routers without events"),
+    }
+    for name, (title, rival_title) in comparisons.items():
+        own, rival = load("paired.json")["tables"][f"{name}: routers"]
+        ratio = find_row("paired.json", f"{name}: ratios", {"figure": "mean TTFT"})
+        centre, low, high = (ratio[f"router ÷ rival{end}"] for end in INTERVAL_COLUMNS)
+        yield {
+            "load": title,
+            "rival": rival_title,
+            **{
+                column: f"{row['hit rate, %']:.0f} %, {row['mean TTFT, ms']:.0f} ms"
+                for column, row in (("its hit rate and TTFT", rival), ("kvindex", own))
+            },
+            "mean TTFT ÷ the rival's": f"{centre:.2f} ({low:.2f} to {high:.2f})",
+        }
 
 
 def index_rows():
@@ -372,6 +396,7 @@ SUMMARY_TABLES = {
     "overview": overview_rows,
     "capacity": capacity_rows,
     "replicas": replica_rows,
+    "paired": paired_rows,
     "indexes": index_rows,
     "first token": first_token_rows,
     "policies": policy_rows,

@@ -3,8 +3,8 @@
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.paired --trace agent-sessions-a.jsonl.gz > router/bench/arena/results/paired.json
 
-The load `tight` compares kvindex's routers with and without events, and takes about 30 minutes. The load `long` compares
-them with HAProxy's sticky table on long conversations of agents, and takes about 90 minutes.
+The load `tight` compares kvindex's routers with and without events, and takes about 25 minutes. The load `long` compares
+them with HAProxy's sticky table on long conversations of agents, and takes about 65 minutes.
 
 Each run is added to a file when it ends, so the same command resumes after an interruption or a time limit.
 """

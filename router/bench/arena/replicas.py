@@ -138,8 +138,7 @@ ENTRIES = {
         **SEPARATE_SMGS,
         HASH: Entry(HashingEnvoy(bound=125, **BY_SESSION)),
         TABLE: Entry(StickyTable(expiry="10s", **BY_SESSION)),
-        OWN_WITHOUT_EVENTS: Entry(KVINDEX, has_events=False),
-        OWN: Entry(KVINDEX),
+        # `paired.py` runs kvindex's routers on this load, with more seeds.
         EXAMPLE: Entry(MATCH),
     },
     DOCUMENTS: {
