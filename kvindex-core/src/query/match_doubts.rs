@@ -6,7 +6,7 @@ use super::hashed::HashedQuery;
 use super::layout_match::{LayoutMatch, match_alone};
 use super::prompt::{Prompt, Query};
 use super::search::Search;
-use crate::engine::{GroupKind, GroupSpec, HiddenIdentity};
+use crate::engine::{GroupKind, GroupSpec};
 use crate::hash::HashScheme;
 use crate::ids::Tier;
 use crate::index::Index;
@@ -20,6 +20,8 @@ pub(super) struct OwnMatch {
     pub(super) block_size: u32,
     /// The hash scheme of the matched blocks, if any.
     pub(super) scheme: Option<HashScheme>,
+    /// False if the device is known to hold the whole match.
+    pub(super) may_need_slower_tiers: bool,
 }
 
 /// The slowest kind of tier that makes a match longer.
@@ -81,8 +83,7 @@ impl MatchDoubts {
         stream: &Stream,
         own: OwnMatch,
     ) {
-        let spec = &*stream.spec;
-        let is_hybrid = stream.is_hybrid();
+        let causes = stream.doubt_causes;
         let query_size = query.block_size.unwrap_or(0);
         let other_size = match query.prompt {
             Prompt::Tokens { .. } => false,
@@ -98,7 +99,7 @@ impl MatchDoubts {
         if own.has_blocks && stream.assumes_full_attention() {
             self.always.insert(Doubt::AssumedFullAttention);
         }
-        if is_hybrid && stream.groups.any(&spec.groups, |shape| !shape.known) {
+        if causes.has_unknown_groups {
             self.always.insert(Doubt::UnknownGroups);
         }
         if stream.may_have_cleared_too_much() {
@@ -117,29 +118,36 @@ impl MatchDoubts {
         }
         let held = |owner: &Owner| index.blocks.owner(owner.number);
         if let Some(scheme) = own.scheme {
-            let is_possible = spec.hidden_identity == HiddenIdentity::Possible;
+            let is_possible = causes.may_hide_identity;
             let hides = stream.profile.hides_identity(query.lora) || !scheme.salt;
             if query.hidden_from(scheme) || is_possible && hides {
                 self.always.insert(Doubt::HiddenIdentity);
             }
-            let by_tokens = stream
-                .owners
-                .iter()
-                .any(|owner| owner.tier != Tier::Device && held(owner).has_unconfirmed());
-            if is_possible && by_tokens {
+            let by_tokens =
+                |owner: &Owner| owner.tier != Tier::Device && held(owner).has_unconfirmed();
+            if is_possible && own.may_need_slower_tiers && stream.owners.iter().any(by_tokens) {
                 self.beyond_device.insert(Doubt::HiddenIdentity);
             }
+        }
+        let with_private_hashes = index.blocks.engine_hashes().off_path();
+        if with_private_hashes.is_empty() {
+            return;
         }
         // Blocks without a known position might extend the match, so they cause a doubt. In a
         // non-hybrid model, ignore those that wait for an unknown parent, because they cannot
         // extend a match.
         let has_unplaced = |owner: &Owner| {
-            held(owner).hashes.unplaced_count()
-                > if is_hybrid {
-                    0
-                } else {
-                    held(owner).orphans.len()
-                }
+            // Unplaced hashes are private. This set is in the CPU's cache, unlike the owner.
+            if !with_private_hashes.contains(owner.number) {
+                return false;
+            }
+            let held = held(owner);
+            let ignored = if causes.is_hybrid {
+                0
+            } else {
+                held.orphans.len()
+            };
+            held.hashes.unplaced_count() > ignored
         };
         let mut unplaced = stream.owners.iter().filter(|owner| has_unplaced(owner));
         if unplaced.any(|owner| !has_small_window_blocks(stream, owner)) {

@@ -109,6 +109,7 @@ fn doubts(
         has_blocks: own.blocks > 0,
         block_size: block_size(measured, Some(stream), own),
         scheme,
+        may_need_slower_tiers: needed != NeededTiers::Device,
     };
     doubts.add_stream(index, hashed.query, stream, own);
     doubts.finish(needed)

@@ -285,10 +285,8 @@ impl Node {
             }
         };
         let workers = matches.workers.into_iter().map(trusted).collect();
-        let stamped = matches.lengths.stamped();
-        let (lengths, length_states) = stamped
-            .map(|streams| group_lengths(streams, min_blocks, &registry, &health))
-            .unwrap_or_default();
+        let (lengths, length_states) =
+            group_lengths(&matches.lengths, min_blocks, &registry, &health).unwrap_or_default();
         TrustedMatches {
             prompt_tokens: matches.prompt_tokens,
             workers,

@@ -27,7 +27,7 @@ use groups::Groups;
 use models::{Models, StreamIds};
 use report_mode::ReportModeDetector;
 use spare_words::SpareWords;
-use stream::{Owner, Selection, Stream, StreamStamp, standard_owner_number};
+use stream::{DoubtCauses, Owner, Selection, Stream, StreamStamp, standard_owner_number};
 
 #[derive(Debug)]
 pub(crate) struct Worker {
@@ -190,6 +190,7 @@ impl Workers {
         let is_current = |stream: &Stream| {
             let model = self.models.get(&stream.spec.tenant, &stream.spec.model);
             stream.selection == stream.compute_selection()
+                && stream.doubt_causes == stream.compute_doubt_causes()
                 && model.is_some_and(|model| model.describes(stream))
         };
         let outdated = self.streams().find(|stream| !is_current(stream));
@@ -299,6 +300,7 @@ impl Workers {
             stamp: StreamStamp::default(),
             owners: Vec::new(),
             selection: Selection::default(),
+            doubt_causes: DoubtCauses::default(),
             incidents: VecDeque::new(),
             other_tiers: false,
             has_host_tier: false,
@@ -378,6 +380,7 @@ impl Workers {
             let Some(stream) = self.streams.get_mut(stream_number.0) else {
                 continue;
             };
+            stream.doubt_causes = stream.compute_doubt_causes();
             let selection = stream.compute_selection();
             if selection != stream.selection {
                 stream.selection = selection;
