@@ -72,7 +72,7 @@ bench-routing +traces:
     just _routing routing-pulls-scenarios "{{ traces }}" pulls scenarios --seeds report --runs 3 --worst 10
     just _routing admission-agents "{{ traces }}" admission agents --seeds 1000-1003
     just _routing admission-scenarios "{{ traces }}" admission scenarios --seeds 1000-1071 --worst 5
-    just _routing routing-capacity "{{ traces }}" capacity --seeds 1000-1002
+    just _routing routing-capacity "{{ traces }}" capacity --engines 8,32 --seeds 1000-1002
     just _routing routing "{{ traces }}" cells --all
     python3 bench/report.py
 
