@@ -186,6 +186,7 @@ def arena(
     folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Arena:
     arena = Arena(folder, capsys)
+    monkeypatch.setitem(paired.SEEDS, paired.LONG, range(101, 109))
     monkeypatch.setattr(paired, "time", arena)
     monkeypatch.setattr(paired, "start_engines", arena.start_engines)
     monkeypatch.setattr(paired, "measure", arena.measure)
