@@ -22,8 +22,8 @@ use crate::version::Version;
 
 /// How long a gap hides blocks. Most users and agents that return do so within this time.
 const HIDDEN_TIME_MS: u64 = 180_000;
-/// Blocks stay hidden while more than one in this many is unplaced. Moving that share of the
-/// conversations by mistake costs about as much as ignoring all evictions.
+/// Blocks stay hidden while more than one in this many is unplaced. The share is small, because
+/// each false miss can cost the prefill of a whole conversation.
 const BLOCKS_PER_UNPLACED: usize = 32;
 
 /// Updates both marks when a batch has been applied.

@@ -1,4 +1,4 @@
-//! Matching pauses for a caller whose token ids the engines contradict, and for nobody else.
+//! Matching pauses only for a caller whose token ids the engines contradict.
 
 use kvindex_client::v1;
 use kvindex_testkit::engine::{IntoResponse, Json, Request, Response};

@@ -22,7 +22,7 @@ use crate::request::{Hint, Request};
 /// Share of an earlier turn's tokens that is assumed to be cached when the index cannot confirm
 /// them. The remainder allows for eviction and for changes at the end of the prompt.
 const SENT_SHARE: f64 = 0.875;
-/// The same share for an engine with a slower tier, which rarely loses a conversation.
+/// Replaces `SENT_SHARE` at an engine with a slower tier, which keeps what the device evicts.
 const SENT_SHARE_WITH_SLOWER_TIER: f64 = 0.99;
 /// Share of the tokens beyond the index lookup that the cost estimate treats as cached on a hinted
 /// engine when no match supports the hint. These tokens are not reported to the caller as cached.

@@ -520,7 +520,7 @@ impl Chooser<'_> {
             Some((holder, tokens)) if holder == engine => tokens,
             _ => 0.0,
         };
-        ledger.live.of_running(request.tokens) / 2.0 - counted
+        ledger.live.running_tokens(request.tokens) / 2.0 - counted
     }
 
     /// Returns how many tokens this request's conversation contributes to the engine's *context*:

@@ -53,12 +53,12 @@ impl LiveTokens {
     }
 
     /// Returns the live tokens of a turn in flight.
-    pub(crate) fn of_running(&self, tokens: u32) -> f64 {
+    pub(crate) fn running_tokens(&self, tokens: u32) -> f64 {
         f64::from(tokens) * self.pauses.chance_while_running()
     }
 
     /// Returns the engine whose live tokens include a conversation, and the conversation's part.
-    pub(crate) fn of_conversation(
+    pub(crate) fn holder_and_tokens(
         &self,
         key: u64,
         engines: &[EngineAccount],
@@ -90,7 +90,7 @@ impl LiveTokens {
         }
         let turn = LiveTurn {
             placed,
-            live_tokens: self.of_running(placed.context_tokens) as u32,
+            live_tokens: self.running_tokens(placed.context_tokens) as u32,
             ended_at: None,
             is_void: false,
         };

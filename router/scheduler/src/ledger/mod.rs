@@ -283,7 +283,7 @@ impl Ledger {
     /// Returns the engine whose live tokens include a request's conversation, and its part of them.
     pub(crate) fn own_live_tokens(&self, request: &Request) -> Option<(EngineId, f64)> {
         self.live
-            .of_conversation(request.conversation?, &self.engines)
+            .holder_and_tokens(request.conversation?, &self.engines)
     }
 
     /// Returns a turn's contribution to its engine's context, in tokens.
