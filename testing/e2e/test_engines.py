@@ -64,10 +64,11 @@ NEEDS = {
     "vllm_without_flags": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
     "vllm_with_images": pytest.mark.needs(tools.VLLM, tools.VISION_MODEL_FILES),
 }
-# Kinds of requests that an engine does not have. SGLang does not truncate, and its adapter would need weights.
+# Kinds of requests that an engine does not have. SGLang does not truncate, lists only one name, and its adapter would
+# need weights.
 NOT_SERVED = {
     "vllm": ["sglang_generate", "sglang_generate_ids"],
-    "sglang": ["vllm_generate", "truncated", "lora", "lora_and_salt"],
+    "sglang": ["vllm_generate", "truncated", "alias", "lora", "lora_and_salt"],
     "vllm_without_render": ["sglang_generate", "sglang_generate_ids", "vllm_generate"],
 }
 # Kinds whose token ids an engine does not tell, with the reason that kvindex must give.

@@ -38,14 +38,14 @@ struct EntryKey {
 
 /// The entries of an answer, in the order of their first streams.
 #[derive(Default)]
-struct Entries {
+struct LengthEntries {
     all: Vec<(EntryKey, v1::MatchLength)>,
     positions: HashMap<EntryKey, usize>,
     /// The position of the previous stream's entry. The index lists equal matches together.
     previous: usize,
 }
 
-impl Entries {
+impl LengthEntries {
     fn get_or_add(&mut self, key: EntryKey, state: TrustState) -> &mut v1::MatchLength {
         if self
             .all
@@ -92,7 +92,7 @@ pub(super) fn group_lengths(
     let addresses_of = |(id, _): (&StreamId, usize)| registry.addresses(&id.worker);
     let all_addresses: Vec<_> = lengths.iter().map(addresses_of).collect();
 
-    let mut entries = Entries::default();
+    let mut entries = LengthEntries::default();
     let mut states = Vec::with_capacity(all_addresses.len());
     let mut add = |stream: StreamRef<'_>, address: Option<&str>, length: Length| {
         let health = health(stream);
