@@ -1,4 +1,4 @@
-"""The layouts of real models: the table of the page "Is my model exact?", and real vLLM servers with two block sizes."""
+"""The layouts of real models: the tables of the page "Is my model exact?", and real vLLM servers with two block sizes."""
 
 import json
 import random
@@ -21,7 +21,6 @@ from rig.truth import cached_tokens, hits_compared
 pytestmark = pytest.mark.needs(tools.VLLM, tools.MODEL_FILES)
 
 PAGE = ROOT / "docs/engines/models.md"
-TABLE = re.compile(r"(?<=<!-- deployments -->\n\n).*(?=\n\n<!-- end -->)", re.S)
 ENGINES = 4
 REPLAY_BUFFER = 5
 RECENT_TURN_SECONDS = 3
@@ -33,12 +32,28 @@ def tokens(length):
     return dice.choices(range(1000, 40_000), k=length)
 
 
-def test_the_page_shows_the_fuzzers_results(write):
-    runs = list(Player().play(page.scenarios()))
+def test_the_page_shows_the_fuzzers_results_for_vllm(write):
+    check_table("deployments", page.table(play(page.scenarios())), write)
+
+
+@pytest.mark.needs(tools.SGLANG)
+def test_the_page_shows_the_fuzzers_results_for_sglang(write):
+    check_table("sglang", page.sglang_table(play(page.sglang_scenarios())), write)
+
+
+def play(scenarios):
+    """Returns the runs, which must have passed."""
+    runs = list(Player().play(scenarios))
     for run in runs:
         assert not run.trace.engine_error, run.trace.engine_error
         assert not (found := verdict.faults(run)), verdict.describe_failure(run, found)
-    current = TABLE.sub(lambda _: page.table(runs), PAGE.read_text())
+    return runs
+
+
+def check_table(marker, table, write):
+    place = re.compile(rf"(?<=<!-- {marker} -->\n\n).*?(?=\n\n<!-- end -->)", re.S)
+    current, tables = place.subn(lambda _: table, PAGE.read_text())
+    assert tables == 1, f"{PAGE} needs one `<!-- {marker} -->`"
     if write:
         PAGE.write_text(current)
     assert PAGE.read_text() == current, (

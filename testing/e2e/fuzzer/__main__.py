@@ -6,18 +6,18 @@ import subprocess
 import sys
 
 from fuzzer import shrink, verdict
-from fuzzer.player import Player, vllm_python
+from fuzzer.player import ENGINE_TOOLS, Player, vllm_python
 from fuzzer.scenario import draw
-from rig import KVINDEX, processes, tools
+from rig import KVINDEX, processes
 
-# vLLM fails in a few scenarios by itself. If it fails in more than this share, the fuzzer needs repairs.
+# An engine fails in a few scenarios by itself. If it fails in more than this share, the fuzzer needs repairs.
 MAX_ENGINE_ERRORS = 0.03
 
 
 def parse_arguments():
     parser = argparse.ArgumentParser(
         prog="testing/e2e/python -m fuzzer",
-        description=f"Compares the matches of {KVINDEX} with vLLM's own. KVINDEX_BIN names another binary.",
+        description=f"Compares the matches of {KVINDEX} with an engine's own. KVINDEX_BIN names another binary.",
     )
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="play seeds, and print those that fail")
@@ -27,6 +27,12 @@ def parse_arguments():
     shrinking.add_argument("seed", type=int)
     for command in run, shrinking:
         command.add_argument(
+            "--engine",
+            choices=ENGINE_TOOLS,
+            default="vllm",
+            help="the engine whose scheduler judges (default: vllm)",
+        )
+        command.add_argument(
             "--set",
             type=override,
             action="append",
@@ -35,6 +41,7 @@ def parse_arguments():
             help="replace a drawn setting: `layout`, `lookahead`, or a field of `Scenario` with its value as JSON",
         )
     plan = commands.add_parser("plan", help="renew the layouts in deployments.json")
+    plan.set_defaults(engine="vllm")
     plan.add_argument("configs", help="the folder with the models' configurations")
     plan.add_argument("names", nargs="*", help="only the deployments with these names")
     return parser.parse_args()
@@ -59,7 +66,7 @@ def run_seeds(player, scenarios):
         if error := run.trace.engine_error:
             engine_errors += 1
             print(
-                f"seed {run.scenario.seed} is left out, because vLLM failed:\n{error}"
+                f"seed {run.scenario.seed} is left out, because the engine failed:\n{error}"
             )
         elif found := verdict.faults(run):
             failed += 1
@@ -88,7 +95,7 @@ def plan(arguments):
 
 def main():
     arguments = parse_arguments()
-    tools.VLLM.install()
+    ENGINE_TOOLS[arguments.engine].install()
     processes.isolate_network()
     if arguments.command == "plan":
         return plan(arguments)
@@ -96,11 +103,14 @@ def main():
         sys.exit(f"{KVINDEX} does not exist. Build it: cargo kvindex --version")
     count = arguments.seeds if arguments.command == "run" else 1
     seeds = range(arguments.seed, arguments.seed + count)
+    overrides = dict(arguments.set)
     try:
-        scenarios = [draw(seed, **dict(arguments.set)) for seed in seeds]
+        scenarios = [draw(seed, arguments.engine, **overrides) for seed in seeds]
     except (TypeError, ValueError) as error:
         sys.exit(f"--set is wrong: {error}")
-    with processes.scope(f"fuzzer/{arguments.command}-{arguments.seed}"):
+    with processes.scope(
+        f"fuzzer/{arguments.command}-{arguments.engine}-{arguments.seed}"
+    ):
         if arguments.command == "run":
             return run_seeds(Player(), scenarios)
         return shrink_seed(Player(), scenarios[0])

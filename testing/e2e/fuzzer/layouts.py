@@ -9,6 +9,8 @@ from pathlib import Path
 DEPLOYMENTS_FILE = Path(__file__).with_name("deployments.json")
 FULL_KINDS = ("full", "mla")
 WINDOW_KINDS = ("window", "window_mla", "drafter_window")
+# Events do not state the chunk of local attention. kvindex assumes that of Llama 4, the only model with such layers.
+ATTENTION_CHUNK = 8192
 
 
 @dataclass(frozen=True)
@@ -52,6 +54,11 @@ class Layout:
     @property
     def largest_block(self):
         return max(self.full_block, *(group.block for group in self.groups))
+
+    @property
+    def has_partial_hits(self):
+        """Whether a hit can end inside a full-attention block."""
+        return bool((self.match_unit or self.dcp > 1) and self.of_kind("mamba"))
 
     def small_groups(self, *kinds):
         """Returns the groups of these kinds whose blocks are smaller than those of full attention."""
@@ -142,7 +149,8 @@ def made_up_groups(family, dice):
         case "only window":
             return [Group("window", small, 4 * window)]
         case "chunked":
-            return [Group("chunked", small, 2 * window)] * copies + [Group(full, small)]
+            chunked = [Group("chunked", small, ATTENTION_CHUNK)] * copies
+            return [*chunked, Group(full, small)]
         case "mamba":
             return [Group("mamba", large)] * copies + [Group(full, large)]
         case "small mamba":

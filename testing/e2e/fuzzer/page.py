@@ -1,11 +1,11 @@
-"""Measures the real deployments, and renders the table of docs/engines/models.md."""
+"""Measures the real deployments, and renders the tables of docs/engines/models.md."""
 
 import itertools
 import shlex
 
+from fuzzer import sglang_draws
 from fuzzer.layouts import deployments, real_layout
-from fuzzer.scenario import draw
-from fuzzer.verdict import RARE_MATCHES
+from fuzzer.scenario import draw, plain_settings
 
 # vLLM's defaults on a large GPU, and no host tier.
 SETTINGS = {
@@ -21,6 +21,15 @@ SETTINGS = {
 # The tokens of the system prompt and of the cache in each run. The last system prompt is longer than a step, and than
 # the chunks of Llama 4.
 SIZES = [(40, 60_000), (200, 14_000), (700, 400_000), (9000, 14_000)]
+# SGLang's defaults, with small pools. Its errors depend on states, so the traffic has turns that omit the reasoning.
+SGLANG_SETTINGS = plain_settings() | {
+    "cache_tokens": 60_000,
+    "mamba_states": 80,
+    "requests": 200,
+    "clients": 8,
+    "system_tokens": 700,
+    "reasoning_tokens": 200,
+}
 GROUP_NAMES = {
     "full": "full",
     "mla": "full",
@@ -36,8 +45,15 @@ def scenarios():
     """Returns the runs to measure. Deployments with equal layouts share theirs."""
     titles = {deployment.layout: deployment.title for deployment in deployments()}
     return [
-        draw(seed, layout=title, system_tokens=system, cache_tokens=cache, **SETTINGS)
-        for title in titles.values()
+        draw(
+            seed,
+            layout=title,
+            system_tokens=system,
+            cache_tokens=cache,
+            closing_tokens=300 if layout.has_partial_hits else 0,
+            **SETTINGS,
+        )
+        for layout, title in titles.items()
         for seed, (system, cache) in enumerate(SIZES)
     ]
 
@@ -64,17 +80,53 @@ def table(runs):
     return "\n".join(lines)
 
 
+def sglang_scenarios():
+    """Returns one run to measure for each of SGLang's deployments."""
+    return [
+        draw(
+            0,
+            "sglang",
+            layout=deployment.title,
+            **SGLANG_SETTINGS | {"host_size": 2 if deployment.has_host else 0},
+        )
+        for deployment in sglang_draws.DEPLOYMENTS
+    ]
+
+
+def sglang_table(runs):
+    """Returns the table for the runs of `sglang_scenarios`, as Markdown."""
+    lines = [
+        "| models | GPU | cache | tokens per page | matches |",
+        "| --- | --- | --- | --- | --- |",
+    ]
+    for deployment, run in zip(sglang_draws.DEPLOYMENTS, runs, strict=True):
+        errors = describe_errors(run.answers)
+        cells = [
+            deployment.models,
+            deployment.gpu,
+            describe_cache(deployment.layout),
+            str(deployment.layout.full_block),
+            f"**{errors}**" if errors else "exact",
+        ]
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def describe_cache(layout):
+    if windows := layout.of_kind("window"):
+        return f"window of {windows[0].reach:,}"
+    return "Mamba" if layout.of_kind("mamba") else "plain"
+
+
 def describe_matches(deployment, answers):
     """`answers` has those of each layout."""
-    own = answers[deployment.layout]
-    errors = describe_errors(own)
+    errors = describe_errors(answers[deployment.layout])
+    # The runs have passed the verdict, which allows such a layout only the errors of prompts that were not sampled.
+    if deployment.layout.has_partial_hits:
+        return "exact if sampled"
     if not errors:
         return "exact"
-    if not deployment.exact_as:
-        wrong = [answer for answer in own if answer.excess]
-        is_rarely_long = len(wrong) < RARE_MATCHES * len(own) and "short" not in errors
-        assert is_rarely_long, f"{deployment.title} needs `exact_as`: {errors}"
-        return f"nearly exact: {len(wrong)} of {len(own)} too long"
+    assert deployment.exact_as, f"{deployment.title} needs `exact_as`: {errors}"
     exact = real_layout(deployment.exact_as)
     assert not describe_errors(answers[exact]), f"{deployment.exact_as} is not exact"
     flags = next(

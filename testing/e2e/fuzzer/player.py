@@ -1,4 +1,4 @@
-"""Runs scenarios in vLLM, and plays their traces to a node: the batches over ZeroMQ, and the queries over HTTP."""
+"""Runs scenarios in their engines, and plays their traces to a node: the batches over ZeroMQ, and the queries over HTTP."""
 
 import base64
 import collections
@@ -15,6 +15,8 @@ from pathlib import Path
 
 import zmq
 
+from fuzzer import sampling
+from fuzzer.engine_server import EngineServer
 from fuzzer.scenario import Scenario
 from fuzzer.trace import Query, Trace
 from rig import processes, tools
@@ -26,7 +28,7 @@ from rig.processes import until
 PARALLEL_TRACES = 48
 TICK_SECONDS = 0.03
 PACKAGE_PATH = Path(__file__).parents[1]
-VLLM_VERSION = tools.VLLM.wheels[0].removeprefix("vllm==")
+ENGINE_TOOLS = {"vllm": tools.VLLM, "sglang": tools.SGLANG}
 
 
 @dataclass
@@ -48,7 +50,14 @@ class Answer:
     def device_excess(self):
         return self._excess(self.device_tokens, self.query.device_tokens)
 
+    @property
+    def excess_over_pages(self):
+        """The tokens by which the match exceeds the full-attention pages that SGLang holds."""
+        return self._excess(self.matched_tokens, self.query.apparent_tokens)
+
     def _excess(self, matched, reused):
+        if self.query.lookup_end is not None:
+            return min(matched, self.query.lookup_end) - reused
         # vLLM computes the last token of a prompt even if it is cached, so its lookup ends earlier.
         return 0 if matched == len(self.query.prompt.tokens) else matched - reused
 
@@ -73,14 +82,26 @@ def vllm_python(module, *arguments, with_plugin=True):
     return command, env
 
 
+def sglang_python(module):
+    """Returns the command and the variables that run a module of in_sglang/."""
+    command = [tools.SGLANG / "bin/python", "-m", f"fuzzer.in_sglang.{module}"]
+    env = {
+        "PYTHONPATH": PACKAGE_PATH,
+        "HF_HUB_OFFLINE": 1,
+        "OMP_NUM_THREADS": 1,
+        "HOME": tools.SGLANG / "home",
+    }
+    return command, env
+
+
 class Player:
-    """A process of vLLM and a node. Both end with the innermost scope. Needs `tools.VLLM`."""
+    """A node, and a process of each engine that a scenario has named. They end with the innermost scope.
+
+    Needs the `ENGINE_TOOLS` of these engines.
+    """
 
     def __init__(self):
-        command, env = vllm_python("tracer")
-        self._vllm = processes.start(
-            "tracer", *command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-        )
+        self._tracers = {}
         self._node = Node()
         self._worker_numbers = itertools.count()
 
@@ -90,38 +111,62 @@ class Player:
         with ThreadPoolExecutor(PARALLEL_TRACES) as threads:
             for scenario in scenarios:
                 name = f"w{next(self._worker_numbers)}"
-                trace = self._trace(scenario)
+                trace = self._trace(scenario, name)
                 playing.append(threads.submit(self._play, name, scenario, trace))
                 while playing and (playing[0].done() or len(playing) > PARALLEL_TRACES):
                     yield playing.popleft().result()
             for future in playing:
                 yield future.result()
 
-    def _trace(self, scenario):
+    def _trace(self, scenario, model):
+        engine = scenario.engine
+        if engine not in self._tracers:
+            self._tracers[engine] = start_tracer(engine)
+        tracer = self._tracers[engine]
         try:
-            pickle.dump(scenario, self._vllm.stdin)
-            self._vllm.stdin.flush()
-            return pickle.load(self._vllm.stdout)
+            pickle.dump((scenario, model), tracer.stdin)
+            tracer.stdin.flush()
+            return pickle.load(tracer.stdout)
         except (BrokenPipeError, EOFError):
-            log = self._vllm.log.read_text()[-4000:]
-            raise ChildProcessError(f"vLLM's process has ended:\n{log}") from None
+            log = tracer.log.read_text()[-4000:]
+            raise ChildProcessError(f"{engine}'s process has ended:\n{log}") from None
 
     def _play(self, name, scenario, trace):
         answers = []
-        with contextlib.closing(Worker(self._node, name)) as worker:
+        if trace.engine_error:
+            return Run(scenario, trace, answers)
+        with contextlib.ExitStack() as stack:
+            if sampling.needs_samples(scenario.layout):
+                node = Node()
+                stack.callback(processes.kill, node.process)
+                worker = SampledWorker(node, name, trace.routes)
+            else:
+                worker = Worker(self._node, name, trace.routes)
+            stack.callback(worker.close)
             for step in trace.steps:
-                if isinstance(step, Query):
+                if isinstance(step, bytes):
+                    worker.publish(step)
+                elif isinstance(step, Query):
                     answers.append(worker.ask(step))
                 else:
-                    worker.publish(step)
+                    worker.announce(step)
         return Run(scenario, trace, answers)
 
 
-class Worker:
-    """A registered worker with default settings, and a model of its own."""
+def start_tracer(engine):
+    python = sglang_python if engine == "sglang" else vllm_python
+    command, env = python("tracer")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    return processes.start(f"{engine}-tracer", *command, env=env, **pipes)
 
-    def __init__(self, node, name):
+
+class Worker:
+    """A registered worker with default settings, and a model of its own. The node asks its server for all other facts."""
+
+    def __init__(self, node, name, routes):
         self._name = name
+        self._node_address = node.address
+        self._server = EngineServer(routes)
         self._connection = http.client.HTTPConnection(node.address, timeout=120)
         self._events = zmq.Context.instance().socket(zmq.XPUB)
         self._events.sndhwm = 0
@@ -130,14 +175,17 @@ class Worker:
         self._applied = 0
         definition = {
             "worker_id": name,
-            "model": name,
-            "engine": "vllm",
-            "engine_version": VLLM_VERSION,
+            "address": self._server.address,
             "endpoint": self._events.last_endpoint.decode(),
         }
         self._call("POST", "/v1/workers", definition)
+        until("the node has asked the engine", lambda: self._status()["described"])
         until("the node has subscribed", lambda: self._events.poll(0))
         until("the node knows that it is connected", self._is_connected)
+
+    def _status(self):
+        (worker,) = self._call("GET", f"/v1/workers?model={self._name}")["workers"]
+        return worker
 
     def _is_connected(self):
         row = self._match({"token_ids": [0]})
@@ -147,15 +195,12 @@ class Worker:
         self._events.send_multipart([b"", self._published.to_bytes(8), payload])
         self._published += 1
 
+    def announce(self, prompt):
+        """Handles a prompt whose match cannot be judged. Its query would change nothing, so none is sent."""
+
     def ask(self, query):
         """Returns the match once the node has applied all batches."""
-        if self._applied < self._published:
-            time.sleep(TICK_SECONDS)
-        row = until(
-            f"the node has applied {self._published} batches of {self._name}",
-            lambda: self._settled_match(query.prompt),
-        )
-        self._applied = self._published
+        row = self._settled_match(query.prompt)
         prefixes = {tier["tier"]: tier["prefix_tokens"] for tier in row["tiers"]}
         return Answer(
             query,
@@ -166,16 +211,24 @@ class Worker:
         )
 
     def _settled_match(self, prompt):
-        fields = {
-            "token_ids_le": base64.b64encode(prompt.tokens).decode(),
-            "cache_salt": prompt.salt,
-            "lora_name": prompt.adapter,
-            "items": [asdict(image) for image in prompt.images],
-        }
-        row = self._match(fields)
-        trust = row["trust"]
-        is_settled = trust["applied_seq"] == self._published - 1 and not trust["lag_ms"]
-        return row if is_settled or not self._published else None
+        return self._once_applied(lambda: self._match(prompt_fields(prompt)))
+
+    def _once_applied(self, fetch):
+        """Returns the first result of `fetch` whose `trust` shows that the node has applied all batches."""
+
+        def settled_result():
+            result = fetch()
+            trust = result["trust"]
+            has_all = trust["applied_seq"] == self._published - 1
+            is_settled = has_all and not trust["lag_ms"]
+            return result if is_settled or not self._published else None
+
+        if self._applied < self._published:
+            time.sleep(TICK_SECONDS)
+        what = f"the node has applied {self._published} batches of {self._name}"
+        result = until(what, settled_result)
+        self._applied = self._published
+        return result
 
     def _match(self, fields):
         prompt = {"model": self._name, **fields}
@@ -195,3 +248,27 @@ class Worker:
         self._call("DELETE", f"/v1/workers/{self._name}")
         self._connection.close()
         self._events.close(linger=0)
+        self._server.close()
+
+
+class SampledWorker(Worker):
+    """A worker whose every prompt is sampled, if the node wants it. It needs a node of its own; see sampling.py."""
+
+    def announce(self, prompt):
+        self._settled_match(prompt)
+
+    def _settled_match(self, prompt):
+        # Waiting by queries would spend the node's budget.
+        self._once_applied(lambda: self._status()["streams"][0])
+        return sampling.send_until_sampled(
+            self._node_address, lambda: self._match(prompt_fields(prompt))
+        )
+
+
+def prompt_fields(prompt):
+    return {
+        "token_ids_le": base64.b64encode(prompt.tokens).decode(),
+        "cache_salt": prompt.salt,
+        "lora_name": prompt.adapter,
+        "items": [asdict(image) for image in prompt.images],
+    }

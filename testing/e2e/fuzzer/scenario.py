@@ -6,7 +6,7 @@ import random
 import shlex
 from dataclasses import dataclass
 
-from fuzzer import layouts
+from fuzzer import layouts, sglang_draws
 from fuzzer.layouts import Layout
 
 REAL_LAYOUT_SHARE = 0.35
@@ -17,6 +17,8 @@ class Scenario:
     """The defaults are the plainest settings, towards which a failure is shrunk."""
 
     seed: int
+    # "vllm" or "sglang".
+    engine: str
     # A deployment's name, or a family of made-up layouts.
     layout_name: str
     layout: Layout
@@ -37,6 +39,22 @@ class Scenario:
     host_chunk_blocks: int = 1
     host_eviction: str = "lru"
     offloads_answers: bool = False
+    self_describing_events: bool = True
+
+    # Only for SGLang, which also reads `cache_tokens`, `step_tokens`, `overlapping_steps` and `host_size`.
+    tree_core: str = "rust"
+    device_eviction: str = "lru"
+    schedule_policy: str = "fcfs"
+    mixed_chunks: bool = False
+    # Whether the scheduler regularly preempts running requests.
+    retractions: bool = False
+    event_format: str | None = None
+    host_write_policy: str = "write_through"
+    # The size of the window's pool, as a share of `cache_tokens`.
+    window_share: float = 0.8
+    mamba_states: int = 120
+    mamba_strategy: str = "auto"
+    checkpoint_level: int | None = None
 
     # The traffic.
     requests: int = 120
@@ -45,6 +63,10 @@ class Scenario:
     mix: tuple[int, int, int, int] = (3, 3, 1, 1)
     system_tokens: int = 0
     documents: int = 16
+    # Every question ends with the same text of this length.
+    closing_tokens: int = 0
+    # The answer of a turn starts with this many tokens, which the next turn's prompt omits.
+    reasoning_tokens: int = 0
     # How often the engine runs dry. The events of the next two steps then share a batch.
     pauses: float = 0
     salts: bool = False
@@ -73,6 +95,8 @@ class Scenario:
     def arguments(self):
         """The arguments that make the command line draw this scenario."""
         words = [str(self.seed)]
+        if self.engine != "vllm":
+            words += ["--engine", self.engine]
         for name, value in self.overrides.items():
             words += ["--set", f"{name}={json.dumps(value)}"]
         return shlex.join(words)
@@ -94,20 +118,27 @@ def plain_settings():
     }
 
 
-def draw(seed, **overrides):
+def draw(seed, engine="vllm", **overrides):
     """Returns a seed's scenario.
 
     `layout` names a deployment or a family, and `lookahead` gives it a drafter. Other overrides are fields of `Scenario`.
     """
     dice = random.Random(seed)
-    drawn_name = draw_layout_name(dice)
     settings = dict(overrides)
-    name = settings.pop("layout", drawn_name)
-    layout = layouts.real_layout(name) or layouts.made_up_layout(name, dice)
+    if engine == "sglang":
+        name = settings.pop("layout", sglang_draws.draw_family(dice))
+        layout = sglang_draws.draw_layout(name, dice)
+    else:
+        name = settings.pop("layout", draw_layout_name(dice))
+        layout = layouts.real_layout(name) or layouts.made_up_layout(name, dice)
     if (lookahead := settings.pop("lookahead", None)) is not None:
         layout = dataclasses.replace(layout, drafts=lookahead, lookahead=lookahead)
-    drawn = draw_engine(layout, dice) | draw_traffic(layout, dice)
-    return Scenario(seed, name, layout, overrides, **drawn | settings)
+    if engine == "sglang":
+        drawn = draw_traffic(layout, dice) | sglang_draws.draw_settings(layout, dice)
+    else:
+        drawn = draw_engine(layout, dice) | draw_traffic(layout, dice)
+        drawn |= draw_special_cases(layout, dice)
+    return Scenario(seed, engine, name, layout, overrides, **drawn | settings)
 
 
 def draw_layout_name(dice):
@@ -161,3 +192,17 @@ def draw_traffic(layout, dice):
         "full_reports": dice.choice([0.05, 0.5, 1]) if has_full_reports else 0,
         "resets": dice.choice(["device", "device_and_host"]) if has_resets else None,
     }
+
+
+def draw_special_cases(layout, dice):
+    """Draws what only some of the node's rules depend on. Add draws at the end, so that a seed keeps its others."""
+    # Partial blocks with equal tokens must not be taken for each other.
+    closing_share = 0.6 if layout.has_partial_hits else 0.15
+    drawn = {
+        "closing_tokens": 300 if dice.random() < closing_share else 0,
+        "self_describing_events": dice.random() < 0.5,
+    }
+    if layout.of_kind("chunked"):
+        # Prompts then end on both sides of a chunk's end.
+        drawn["system_tokens"] = dice.choice([700, 7000, 9000, 15_000])
+    return drawn

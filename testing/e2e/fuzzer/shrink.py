@@ -77,8 +77,9 @@ def story(run):
     answers = iter(run.answers)
     numbers = {}
     for step in run.trace.steps:
-        if not isinstance(step, Query):
+        if isinstance(step, bytes):
             yield from describe_batch(step, numbers)
+        if not isinstance(step, Query):
             continue
         answer = next(answers)
         yield describe_answer(answer)
@@ -91,7 +92,7 @@ def describe_answer(answer):
     query = answer.query
     return (
         f"{query.name}, {len(query.prompt.tokens)} tokens: "
-        f"vLLM reuses {query.reused_tokens} ({query.device_tokens} on the device), "
+        f"the engine reuses {query.reused_tokens} ({query.device_tokens} on the device), "
         f"and kvindex matches {answer.matched_tokens} ({answer.device_tokens}), "
         f"{' '.join([answer.state, *sorted(answer.doubts)])}"
     )

@@ -1,25 +1,31 @@
-"""The result of running a scenario in vLLM."""
+"""The result of running a scenario in an engine."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from fuzzer.traffic import Prompt
 
 
 @dataclass
 class Query:
-    """A prompt, and the tokens that vLLM would have reused when it arrived."""
+    """A prompt, and the tokens that the engine would have reused when it arrived."""
 
     name: str
     prompt: Prompt
     device_tokens: int
     reused_tokens: int
-    # The tokens from the device if it had every block that looks cached; see in_vllm/blind_spots.py.
+    # The tokens if the engine had everything that its events suggest. For vLLM, those from the device; see
+    # in_vllm/blind_spots.py. For SGLang, those of its full-attention pages on both tiers.
     apparent_tokens: int
+    # Where SGLang's lookup ends, because the engine always computes the prompt's last token.
+    lookup_end: int | None = None
 
 
 @dataclass
 class Trace:
-    # The payloads of event batches, and the queries between them.
-    steps: list[bytes | Query]
-    # The traceback, if vLLM has refused the scenario or failed.
+    # The payloads of event batches, and the queries between them. A bare prompt has arrived while events were
+    # unpublished, so its match cannot be judged.
+    steps: list[bytes | Query | Prompt]
+    # The traceback, if the engine has refused the scenario or failed.
     engine_error: str | None = None
+    # Maps the paths of the engine's HTTP server to their responses.
+    routes: dict[str, str] = field(default_factory=dict)

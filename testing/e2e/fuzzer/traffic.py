@@ -8,6 +8,7 @@ CONVERSATIONS = 12
 MAX_CONVERSATION_TOKENS = 5000
 IMAGE_TOKEN = 9
 BURST = 4
+ADAPTERS = ("a", "b")
 
 
 @dataclass(frozen=True)
@@ -36,9 +37,10 @@ class Request:
     # The engine's answer, once the request has ended.
     answer: list[int] = field(default_factory=list)
 
-    def with_answer(self):
-        """Returns the prompt, followed by the answer."""
-        return replace(self.prompt, tokens=self.prompt.tokens + array("I", self.answer))
+    def with_answer(self, dropped=0):
+        """Returns the prompt, followed by the answer without its first `dropped` tokens."""
+        answer = array("I", self.answer[dropped:])
+        return replace(self.prompt, tokens=self.prompt.tokens + answer)
 
 
 class Traffic:
@@ -64,6 +66,8 @@ class Traffic:
         self._recent.append(prompt)
 
         answer_tokens = self._dice.choice([1, 2, 5, 20, 20, 70])
+        if kind == "turn":
+            answer_tokens += self._scenario.reasoning_tokens
         is_greedy = self._dice.random() < 0.5
         requests = []
         for _ in range(BURST if kind == "burst" else 1):
@@ -81,18 +85,21 @@ class Traffic:
         limit = self._scenario.shared_tokens + own_tokens
         last = self._last_turns.get(conversation)
         if last and len(last.prompt.tokens) < limit:
-            return self._extended(last.with_answer(), 20, 700)
+            history = last.with_answer(dropped=self._scenario.reasoning_tokens)
+            return self._extended(history, 20, 700)
         return self._opening(20, 900)
 
     def _question(self):
         popularity = [1 / rank for rank in range(1, len(self._documents) + 1)]
         document = self._dice.choices(self._documents, popularity)[0]
-        return self._extended(document, 10, 300)
+        question = self._extended(document, 10, 300)
+        closing = array("I", range(self._scenario.closing_tokens))
+        return replace(question, tokens=question.tokens + closing)
 
     def _opening(self, shortest, longest):
         # Every choice is drawn, so that a setting changes nothing else of the traffic.
         salt = self._dice.choice([None, "one", "another"])
-        adapter = self._dice.choice([None, "a", "b"])
+        adapter = self._dice.choice([None, *ADAPTERS])
         system = Prompt(
             self._dice.choice(self._systems),
             salt=salt if self._scenario.salts else None,

@@ -1,4 +1,4 @@
-"""Judges the answers of a run. Every match must equal vLLM's own lookup, unless a row of `LIMITS` allows the error.
+"""Judges the answers of a run. Every match must equal the engine's own lookup, unless a row of `LIMITS` allows the error.
 
 docs/reference/limits.md lists the same cases for users.
 """
@@ -7,12 +7,14 @@ import collections
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from fuzzer import sampling
 from fuzzer.layouts import WINDOW_KINDS
-from fuzzer.player import Answer
+from fuzzer.player import Answer, Run
 from fuzzer.scenario import Scenario
 
 TOO_SHORT = "too short"
 TOO_LONG = "too long"
+BEYOND_PAGES = "longer than the engine's pages"
 # A rare error affects at most this share of a run's matches, or else at most this share of its reused tokens.
 RARE_MATCHES = 0.05
 RARE_TOKENS = 0.02
@@ -31,8 +33,9 @@ class Limit:
     rare: bool = False
     # Whether the part of the match on the device must still be exact.
     only_host: bool = False
-    # A further condition on the scenario and the wrong answer.
-    only_if: Callable[[Scenario, Answer], bool] | None = None
+    # A further condition on the run and the wrong answer.
+    only_if: Callable[[Run, Answer], bool] | None = None
+    engine: str = "vllm"
 
 
 def has_small_windows(scenario):
@@ -48,17 +51,8 @@ def has_uneven_window(scenario):
     )
 
 
-def has_partial_hits(scenario):
-    layout = scenario.layout
-    return layout.match_unit or layout.dcp > 1 and layout.of_kind("mamba")
-
-
-def has_host_chunks(scenario):
-    return scenario.host_size and scenario.host_chunk_blocks > 1
-
-
-def has_hybrid_host(scenario):
-    return scenario.host_size and len(scenario.layout.groups) > 1
+def is_hybrid(scenario):
+    return len(scenario.layout.groups) > 1
 
 
 def has_device_resets(scenario):
@@ -69,8 +63,18 @@ def has_keys_on_host(scenario):
     return scenario.host_size and (scenario.salts or scenario.images)
 
 
-def has_drafter_on_host(scenario):
-    return scenario.host_size and scenario.layout.of_kind("drafter_window")
+def has_placeholders_on_host(scenario):
+    return scenario.host_size and not scenario.self_describing_events
+
+
+def has_small_states_without_hits(scenario):
+    """Returns true if the events look like those of DCP, but vLLM's hits on the device end with whole blocks."""
+    layout = scenario.layout
+    return layout.small_groups("mamba") and not layout.has_partial_hits
+
+
+def has_drafter(scenario):
+    return scenario.layout.of_kind("drafter_window")
 
 
 def has_small_states_on_host(scenario):
@@ -81,7 +85,7 @@ def has_small_windows_on_host(scenario):
     return scenario.host_size and has_small_windows(scenario)
 
 
-def only_looks_cached(_scenario, answer):
+def only_looks_cached(_run, answer):
     """Returns true if the blocks of in_vllm/blind_spots.py explain an excess on the device."""
     return (
         answer.device_excess > 0
@@ -89,8 +93,14 @@ def only_looks_cached(_scenario, answer):
     )
 
 
-def is_within_a_chunk(scenario, answer):
-    return answer.excess < scenario.host_chunk_blocks * scenario.layout.largest_block
+def ends_inside_a_block(run, answer):
+    return answer.device_tokens % run.scenario.layout.full_block != 0
+
+
+def is_unsampled(run, answer):
+    """Returns true if the hit may end with a partial block of a prompt that the node had no reason to sample."""
+    prompts = sampling.unsampled_prompts(run.scenario.layout, run.trace)
+    return any(sampling.shares_hit(answer.query, prompt) for prompt in prompts)
 
 
 # The first row that fits a wrong match counts.
@@ -98,21 +108,19 @@ def is_within_a_chunk(scenario, answer):
 LIMITS = [
     Limit("no full attention", lambda s: not s.layout.full_block, TOO_SHORT, "unplaced_blocks"),
     Limit("a window that ends inside a full-attention block", has_uneven_window, TOO_SHORT, "unplaced_blocks"),
-    Limit("hits that end inside a block", has_partial_hits, TOO_SHORT, "unplaced_blocks"),
-    Limit("chunked local attention", lambda s: s.layout.of_kind("chunked"), TOO_SHORT, "unknown_groups"),
-    Limit("a drafter's window", lambda s: s.layout.of_kind("drafter_window"), TOO_SHORT, "unknown_groups"),
+    Limit("unsampled hits inside a block", lambda s: s.layout.has_partial_hits, TOO_SHORT, "unplaced_blocks", only_if=is_unsampled),
+    Limit("a drafter's window", has_drafter, TOO_SHORT, "unknown_groups"),
+    Limit("a drafter's window", has_drafter, TOO_LONG),
+    Limit("small Mamba blocks without DCP", has_small_states_without_hits, TOO_LONG, only_if=ends_inside_a_block),
     Limit("report mode `full`", lambda s: s.full_reports, TOO_LONG, "repeated_reports"),
     # That doubt comes only once two such requests have been close together.
     Limit("report mode `full`, before its doubt", lambda s: s.full_reports, TOO_LONG, only_if=only_looks_cached),
     Limit("a reset that leaves the host", has_device_resets, TOO_SHORT, "silent_clear", only_host=True),
-    Limit("host chunks", has_host_chunks, TOO_SHORT, "guessed_chunk", only_host=True),
-    Limit("host chunks", has_host_chunks, TOO_LONG, only_host=True, only_if=is_within_a_chunk),
+    Limit("host events without tokens", has_placeholders_on_host, TOO_SHORT, "unplaced_blocks", rare=True, only_host=True),
     Limit("salts and images on the host", has_keys_on_host, TOO_SHORT, rare=True, only_host=True),
-    Limit("a drafter's window on the host", has_drafter_on_host, TOO_LONG, only_host=True),
-    Limit("groups on different tiers", has_hybrid_host, TOO_LONG, rare=True, only_host=True),
     Limit("small Mamba blocks on the host", has_small_states_on_host, TOO_SHORT, "unplaced_blocks", only_host=True),
     Limit("small window blocks on the host", has_small_windows_on_host, TOO_SHORT, rare=True, only_host=True),
-    Limit("small window blocks", has_small_windows, TOO_LONG, only_if=only_looks_cached),
+    Limit("windows and states on SGLang", is_hybrid, TOO_LONG, "hidden_states", engine="sglang"),
 ]
 # fmt: on
 
@@ -130,15 +138,17 @@ class Fault:
 
 def faults(run):
     """Returns the faults of a run; none if it has passed."""
-    limits = [limit for limit in LIMITS if limit.applies(run.scenario)]
+    limits = [
+        limit
+        for limit in LIMITS
+        if limit.engine == run.scenario.engine and limit.applies(run.scenario)
+    ]
     by_kind = collections.defaultdict(list)
     excused = collections.defaultdict(list)
     for answer in run.answers:
         for direction in wrong_directions(answer):
             allowing = (
-                limit
-                for limit in limits
-                if allows(limit, run.scenario, direction, answer)
+                limit for limit in limits if allows(limit, run, direction, answer)
             )
             if limit := next(allowing, None):
                 excused[limit].append(answer)
@@ -148,6 +158,8 @@ def faults(run):
         if limit.rare and not is_rare(answers, run):
             by_kind[f"{limit.direction}, which is too many for {limit.name}"] = answers
     by_kind |= trust_faults(run, limits)
+    if run.scenario.engine == "sglang":
+        by_kind |= sglang_faults(run)
     return [Fault(kind, answers) for kind, answers in by_kind.items() if answers]
 
 
@@ -168,12 +180,12 @@ def direction_of(excess):
     return TOO_LONG if excess > 0 else TOO_SHORT
 
 
-def allows(limit, scenario, direction, answer):
+def allows(limit, run, direction, answer):
     device_excess = answer.device_excess
     is_wrong_on_device = device_excess and direction_of(device_excess) == direction
     if limit.direction != direction or limit.only_host and is_wrong_on_device:
         return False
-    if limit.only_if and not limit.only_if(scenario, answer):
+    if limit.only_if and not limit.only_if(run, answer):
         return False
     # Doubts refer to the whole match, and not to its part on the device.
     return limit.doubt is None or limit.doubt in answer.doubts or not answer.excess
@@ -182,8 +194,8 @@ def allows(limit, scenario, direction, answer):
 def trust_faults(run, limits):
     """Checks that a stream raises an alarm if it is useless, and none if its blocks can be placed."""
     answers = run.answers
-    on_device = [limit for limit in limits if not limit.only_host]
-    if any(limit.doubt == "unplaced_blocks" for limit in on_device):
+    general = [limit for limit in limits if not limit.only_host and not limit.only_if]
+    if any(limit.doubt == "unplaced_blocks" for limit in general):
         reused = sum(answer.query.reused_tokens for answer in answers)
         is_useless = reused > 0 and not any(answer.matched_tokens for answer in answers)
         is_believed = all(answer.state in BELIEVED for answer in answers)
@@ -197,6 +209,25 @@ def trust_faults(run, limits):
     if has_small_windows(run.scenario) and not run.scenario.host_size:
         found["with the doubt unplaced_blocks"] = [
             answer for answer in answers if "unplaced_blocks" in answer.doubts
+        ]
+    return found
+
+
+def sglang_faults(run):
+    """Checks that a match is as long as SGLang's pages, also if states are missing, and has no needless doubt."""
+    answers = run.answers
+    found = {
+        BEYOND_PAGES: [answer for answer in answers if answer.excess_over_pages > 0],
+        "shorter than the engine's pages": [
+            answer for answer in answers if answer.excess_over_pages < 0
+        ],
+    }
+    needless = ["silent_clear"]
+    if not is_hybrid(run.scenario):
+        needless.append("hidden_states")
+    for doubt in needless:
+        found[f"with the doubt {doubt}"] = [
+            answer for answer in answers if doubt in answer.doubts
         ]
     return found
 

@@ -25,6 +25,8 @@ from vllm.v1.outputs import DraftTokenIds, KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from fuzzer.in_vllm.blind_spots import BlindSpots
+from fuzzer.in_vllm.routes import routes
+from fuzzer.traffic import ADAPTERS
 
 MAX_MODEL_LEN = 65_536
 # Blocks of at most this many tokens belong to short windows, which need no more than their steps in flight.
@@ -58,9 +60,8 @@ class Engine:
         scheduler.max_num_encoder_input_tokens = 1 << 20
         scheduler.encoder_cache_manager = EncoderCacheManager(cache_size=1 << 20)
         scheduler.kv_event_publisher.publish = self._publish
-        self._blind_spots = BlindSpots(
-            scheduler.kv_cache_manager, scenario.layout.full_block
-        )
+        self._blind_spots = BlindSpots(scheduler.kv_cache_manager)
+        self._config_stats = config_stats(scheduler.connector)
         self._batches = []
         self._has_unannounced_reset = False
 
@@ -110,7 +111,7 @@ class Engine:
         _, on_device, *_ = manager.get_computed_blocks(request)
         apparent = total = on_device
         if self._blind_spots.exist():
-            with self._blind_spots.added_to_cache(request):
+            with self._blind_spots.added_to_cache():
                 _, apparent, *_ = manager.get_computed_blocks(request)
         if self._scheduler.connector:
             total = self._lookup_with_host(request, on_device)
@@ -156,6 +157,11 @@ class Engine:
         self._has_unannounced_reset |= is_reset
         if is_reset:
             self._blind_spots.forget_reports()
+
+    def routes(self, model):
+        """Returns the responses of vLLM's HTTP server, by their paths."""
+        adapters = [lora_request(name) for name in ADAPTERS]
+        return routes(self._core.vllm_config, model, adapters, self._config_stats)
 
     def close(self):
         self._scheduler.shutdown()
@@ -296,7 +302,7 @@ def device_blocks(scenario, step_tokens):
 def offloading(scenario, device_blocks):
     options = {
         "cpu_bytes_to_use": int(scenario.host_size * device_blocks) * PAGE_BYTES,
-        "self_describing_kv_events": True,
+        "self_describing_kv_events": scenario.self_describing_events,
         "blocks_per_chunk": scenario.host_chunk_blocks,
         "eviction_policy": scenario.host_eviction,
         "offload_prompt_only": not scenario.offloads_answers,
@@ -306,6 +312,11 @@ def offloading(scenario, device_blocks):
         kv_role="kv_both",
         kv_connector_extra_config=options,
     )
+
+
+def config_stats(connector):
+    """Returns the connector's first statistics, the only ones with its configuration; None without a connector."""
+    return connector and connector.get_kv_connector_stats().to_dict()
 
 
 def image_feature(image):

@@ -1,110 +1,29 @@
-"""Runs scenarios in vLLM. Reads pickled scenarios from its input, and writes a pickled trace for each."""
+"""The program that runs scenarios in vLLM, for the player."""
 
 import logging
-import os
-import pickle
-import random
-import sys
 import traceback
-from array import array
-from dataclasses import replace
 
-from fuzzer.trace import Query, Trace
-from fuzzer.traffic import Request, Traffic
-
-REQUESTS_PER_RESET = 50
-FINAL_QUERIES = 25
+from fuzzer.scenario import Scenario
+from fuzzer.trace import Trace
+from fuzzer.tracer import Tracer, serve, take_standard_output
 
 
-class Tracer:
-    def __init__(self, scenario, engine):
-        self._scenario = scenario
-        self._engine = engine
-        self._traffic = Traffic(scenario)
-        self._dice = random.Random(f"clients {scenario.seed}")
-        self._steps = []
-        # Maps the name of each open request to ours and to vLLM's.
-        self._open = {}
-        self._sent = []
-        self._next_number = 0
-
-    def run(self):
-        while self._next_number < self._scenario.requests:
-            self._end_requests()
-            self._start_requests()
-            self._engine.step()
-        self._engine.run_until_idle()
-        self._end_requests()
-        self._ask_again()
-        return self._steps
-
-    def _end_requests(self):
-        for name, (request, running) in list(self._open.items()):
-            if self._scenario.aborts and self._dice.random() < 0.01:
-                self._engine.abort(name)
-            if running.is_finished():
-                request.answer = list(running.output_token_ids)
-                del self._open[name]
-
-    def _start_requests(self):
-        clients = self._scenario.clients
-        if len(self._open) >= clients:
-            return
-        if self._dice.random() < self._scenario.pauses / clients:
-            self._engine.run_until_idle()
-        while len(self._open) < clients and self._dice.random() < 0.7:
-            for position, request in enumerate(self._traffic.next_requests()):
-                self._start(request, is_queried=position == 0)
-
-    def _start(self, request, is_queried):
-        number = self._next_number
-        self._next_number += 1
-        if number not in self._scenario.skipped:
-            name = f"{request.kind} {number}"
-            running = self._engine.add(name, request)
-            self._open[name] = request, running
-            self._sent.append(request)
-            if is_queried:
-                self._query(name, request, running)
-        if self._scenario.resets and self._next_number % REQUESTS_PER_RESET == 0:
-            self._engine.run_until_idle()
-            self._engine.reset(with_host=self._scenario.resets == "device_and_host")
-
-    def _query(self, name, request, running):
-        self._steps += self._engine.take_batches()
-        if reuse := self._engine.lookup(running):
-            self._steps.append(Query(name, request.prompt, *reuse))
-
-    def _ask_again(self):
-        """Queries earlier prompts, of which the engine may have evicted parts by now."""
-        earlier = self._dice.sample(self._sent, min(FINAL_QUERIES, len(self._sent)))
-        for number, sent in enumerate(earlier):
-            prompt = sent.with_answer() if number % 2 else sent.prompt
-            longer = replace(prompt, tokens=prompt.tokens + array("I", [5] * 9))
-            request = Request("again", longer)
-            name = f"again {number}"
-            self._query(name, request, self._engine.add(name, request))
-            self._engine.abort(name)
-            self._engine.run_until_idle()
-
-
-def main():
-    # vLLM logs to the standard output, also while it is imported.
-    traces = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+def main() -> None:
+    traces = take_standard_output()
     from fuzzer.in_vllm.engine import Engine
 
-    logging.disable(logging.WARNING)
-    while sys.stdin.buffer.peek():
-        scenario = pickle.load(sys.stdin.buffer)
+    def trace_scenario(scenario: Scenario, model: str) -> Trace:
         try:
             engine = Engine(scenario)
-            trace = Trace(Tracer(scenario, engine).run())
+            steps = Tracer(scenario, engine).run()
+            trace = Trace(steps, routes=engine.routes(model))
             engine.close()
         except Exception:
-            trace = Trace([], engine_error=traceback.format_exc(limit=-3))
-        pickle.dump(trace, traces)
-        traces.flush()
+            return Trace([], engine_error=traceback.format_exc(limit=-3))
+        return trace
+
+    logging.disable(logging.WARNING)
+    serve(trace_scenario, traces)
 
 
 if __name__ == "__main__":
