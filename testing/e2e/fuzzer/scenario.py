@@ -122,6 +122,7 @@ def draw(seed, engine="vllm", **overrides):
     """Returns a seed's scenario.
 
     `layout` names a deployment or a family, and `lookahead` gives it a drafter. Other overrides are fields of `Scenario`.
+    A scenario with a named layout is a fixed case, so it gets the settings of `draw_special_cases` only if it names them.
     """
     dice = random.Random(seed)
     settings = dict(overrides)
@@ -137,7 +138,8 @@ def draw(seed, engine="vllm", **overrides):
         drawn = draw_traffic(layout, dice) | sglang_draws.draw_settings(layout, dice)
     else:
         drawn = draw_engine(layout, dice) | draw_traffic(layout, dice)
-        drawn |= draw_special_cases(layout, dice)
+        if "layout" not in overrides:
+            drawn |= draw_special_cases(layout, dice)
     return Scenario(seed, engine, name, layout, overrides, **drawn | settings)
 
 
