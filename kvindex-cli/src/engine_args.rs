@@ -7,7 +7,7 @@ use kvindex_client::v1;
 pub(crate) struct EngineArgs {
     /// KV-cache group of a hybrid model, as GROUP:KIND:BLOCK_SIZE or GROUP:KIND:BLOCK_SIZE:WINDOW,
     /// where KIND is full_attention, sliding_window or mamba; needed for vLLM 0.20 and 0.21, whose
-    /// events do not contain the kind; repeatable
+    /// events do not contain the kind, and for SGLang without an address; repeatable
     #[arg(long = "kv-group", value_name = "GROUP", value_parser = parse_group)]
     groups: Vec<v1::KvCacheGroup>,
     /// Tiers that an AllBlocksCleared event clears: device, device_and_host or all_tiers [default: device_and_host]
@@ -18,7 +18,7 @@ pub(crate) struct EngineArgs {
     #[arg(long, value_name = "WORD")]
     hidden_identity: Option<v1::HiddenIdentity>,
     /// Number of blocks that the offload tier handles as one unit [default: learned from the
-    /// events]
+    /// engine's events or metrics]
     #[arg(long, value_name = "BLOCKS")]
     offload_chunk: Option<u32>,
 }

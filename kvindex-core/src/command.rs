@@ -43,7 +43,7 @@ use std::sync::Arc;
 use crate::builders::builder_methods;
 pub use crate::columns::Column;
 use crate::engine::GroupKind;
-use crate::hash::{EngineBlockHash, HashScheme, LocalBlockHash};
+use crate::hash::{EngineBlockHash, HashScheme, LocalBlockHash, SequenceHash};
 use crate::ids::{BatchSeq, Generation, Group, Registration, StreamId, Tier, WorkerId};
 pub use crate::inline_vec::InlineVec;
 use crate::limits::MAX_NAME_BYTES;
@@ -344,6 +344,7 @@ impl Change {
         match self {
             Self::Stored(stored) => (stored.engine_hashes.len(), stored.local_hashes.len()),
             Self::Removed { hashes, .. } => (hashes.len(), 0),
+            Self::Located(located) => (1, located.path.len()),
             Self::Unreadable | Self::Cleared { .. } => (0, 0),
         }
     }
@@ -353,6 +354,7 @@ impl Change {
             Self::Stored(stored) => (Some(&stored.tier), stored.lora.as_deref()),
             Self::Removed { tier, .. } => (Some(tier), None),
             Self::Cleared { tier } => (tier.as_ref(), None),
+            Self::Located(located) => (None, located.lora.as_deref()),
             Self::Unreadable => (None, None),
         };
         let tier = if let Some(Tier::Other(name)) = tier {
@@ -392,6 +394,50 @@ pub enum Change {
         /// The cleared tier; `None` for every tier.
         tier: Option<Tier>,
     },
+    /// The position of a block that the device holds has become known.
+    Located(LocatedBlock),
+}
+
+/// The position of a *partial block*, which ends inside a block of full attention. Its event has too
+/// few tokens to show the position, so `kvindex-ingest` takes it from a query's prompt. The index
+/// ignores it unless the device holds the block without a position.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LocatedBlock {
+    /// LoRA adapter name; `None` for the base model.
+    pub lora: Option<Arc<str>>,
+    /// Tokens per hash of `path`.
+    pub block_size: u32,
+    /// What the engine's block hashes cover besides tokens.
+    pub scheme: HashScheme,
+    /// KV-cache group that holds the block.
+    pub group: Group,
+    /// Engine hash of the block.
+    pub block: EngineBlockHash,
+    /// The prompt's sequence hashes, from the start of the full-attention block to the end of the
+    /// partial one. At most 1,024.
+    #[serde(with = "crate::columns")]
+    pub path: Column<SequenceHash>,
+}
+
+impl LocatedBlock {
+    /// Creates the position of a block of `stored`.
+    #[must_use]
+    pub fn new(
+        stored: &StoredChain,
+        block: EngineBlockHash,
+        block_size: u32,
+        path: Column<SequenceHash>,
+    ) -> Self {
+        Self {
+            lora: stored.lora.clone(),
+            block_size,
+            scheme: stored.scheme,
+            group: stored.group,
+            block,
+            path,
+        }
+    }
 }
 
 /// A chain of stored blocks: one parent and two hash columns, 16 bytes per block. An empty chain

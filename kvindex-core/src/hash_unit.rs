@@ -14,9 +14,9 @@
 //! ```
 //!
 //! The window's *small blocks* are not hashed. The last one in each unit has the engine hash of the
-//! full-attention block, takes its position, and stands for the others. Small Mamba blocks are
-//! treated in the same way. The price is a match that is too long if the engine has evicted `c`
-//! but not `d`. See decision 0091.
+//! full-attention block, takes its position, and stands for the others. It keeps that position only
+//! while the engine holds those others, its [parts](crate::index::blocks::parts). Small Mamba blocks
+//! are placed in the same way, and have no parts. See decision 0091.
 
 use crate::engine::{GroupKind, GroupSpec, gcd};
 
@@ -59,7 +59,7 @@ fn needs_every_block(group: &GroupSpec) -> bool {
     match group.kind {
         GroupKind::Mamba => false,
         GroupKind::SlidingWindow | GroupKind::DrafterWindow => group.sliding_window.is_none(),
-        GroupKind::Full | GroupKind::Other => true,
+        GroupKind::Full | GroupKind::Other | GroupKind::ChunkedLocal => true,
     }
 }
 

@@ -19,7 +19,7 @@ pub use crate::query::length_groups::{LengthGroup, StreamNumbering, TierLengths,
 pub use crate::query::prompt::local_hashes;
 pub use crate::sharded::{
     CacheDuplication, EvictionBudget, ExportedPiece, IndexInternals, PreparedQuery, Recovery,
-    ShardLimit, ShardWriter, StreamRange, StreamWithMissedEvents,
+    SampleNeed, SampledStream, ShardLimit, ShardWriter, StreamRange,
 };
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};

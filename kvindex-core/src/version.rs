@@ -3,6 +3,9 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+use crate::command::{Change, Command, StreamEvents};
+use crate::engine::GroupKind;
+
 /// A cluster version, which selects the data formats and the rules for applying commands to the
 /// index. Each entry of a replicated log records its version, and is applied by that version's
 /// rules, so that an old and a new release get the same result. An index without replicas uses
@@ -19,8 +22,60 @@ impl Version {
     /// The newest version that this program has rules for.
     pub const NEWEST: Self = Self(if cfg!(kvindex_next_version) { 3 } else { 2 });
 
-    /// Version 2. Its rules are in `index/apply/marks.rs`.
-    pub(crate) const TWO: Self = Self(2);
+    /// Version 2. Its rules are in `index/apply/`: `marks.rs`, `parts.rs` and `Applier::is_set`.
+    pub const TWO: Self = Self(2);
+
+    /// Returns a copy of a command without what the nodes of this version cannot read; `None` if
+    /// they can read all of it.
+    #[must_use]
+    pub fn restrict(self, command: &Command) -> Option<Command> {
+        match command {
+            Command::Events(events) => self.restrict_events(events).map(Command::Events),
+            Command::Register(spec, registration) if self < Self::TWO => {
+                let mut restricted = spec.clone();
+                for group in &mut restricted.groups {
+                    group.kind = kind_in_version_1(group.kind);
+                }
+                (restricted != *spec).then_some(Command::Register(restricted, *registration))
+            }
+            _ => None,
+        }
+    }
+
+    /// Like [`restrict`](Self::restrict), for the events of a stream.
+    #[must_use]
+    pub fn restrict_events(self, events: &StreamEvents) -> Option<StreamEvents> {
+        let mut changes = events.batches.iter().flat_map(|batch| &batch.changes);
+        if self >= Self::TWO || !changes.any(needs_version_2) {
+            return None;
+        }
+        let mut restricted = events.clone();
+        for batch in &mut restricted.batches {
+            batch.changes.retain_mut(|change| {
+                if let Change::Stored(stored) = change {
+                    stored.kind = stored.kind.map(kind_in_version_1);
+                }
+                !needs_version_2(change)
+            });
+        }
+        Some(restricted)
+    }
+}
+
+fn needs_version_2(change: &Change) -> bool {
+    match change {
+        Change::Stored(stored) => stored.kind.map(kind_in_version_1) != stored.kind,
+        Change::Located(_) => true,
+        Change::Removed { .. } | Change::Unreadable | Change::Cleared { .. } => false,
+    }
+}
+
+fn kind_in_version_1(kind: GroupKind) -> GroupKind {
+    if kind == GroupKind::ChunkedLocal {
+        GroupKind::Other
+    } else {
+        kind
+    }
 }
 
 /// Returns true for the version that the test build `next-version` adds. Its rules exist only for

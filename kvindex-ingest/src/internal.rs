@@ -17,7 +17,9 @@ pub use crate::link::{
     EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Misdirection,
     Payload, ReplayMessage,
 };
-pub use crate::prefix_recovery::{HashSettings, PrefixRecovery, Sample, SampledChains};
+pub use crate::prefix_recovery::{
+    HashSettings, PrefixRecovery, Sample, SampleCounters, SampledChains,
+};
 pub use crate::profile_check::HashCheck;
 pub use crate::service::StartMode;
 pub use crate::standby::SETTLED_MS;

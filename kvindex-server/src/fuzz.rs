@@ -61,7 +61,13 @@ pub fn event_batch(payload: &[u8]) -> bool {
             && matches!(event, KvEvent::BlockStored(stored) if stored.kind == Some(GroupKind::Full))
     };
     let droppable = events.iter().filter(may_be_dropped).count();
-    assert!((most - droppable..=most).contains(&changes.len()));
+    // It may also announce each group of such a stream.
+    let announced = if is_hybrid {
+        hasher.device_groups().len()
+    } else {
+        0
+    };
+    assert!((most - droppable..=most + announced).contains(&changes.len()));
     assert_eq!(changes.last() == Some(&Change::Unreadable), unreadable == 1);
     true
 }
@@ -81,7 +87,11 @@ pub fn log_entry(entry: &[u8]) -> bool {
     );
     let again = replication::encode(decoded.version, &decoded.commands)
         .expect("decoded commands can be encoded");
-    assert_eq!(replication::decode(&again).as_ref(), Ok(&decoded));
+    // No program writes such a command, but a damaged entry can have one.
+    let is_too_new = |command: &ShardCommand| matches!(command, ShardCommand::Index(command) if decoded.version.restrict(command).is_some());
+    if !decoded.commands.iter().any(is_too_new) {
+        assert_eq!(replication::decode(&again).as_ref(), Ok(&decoded));
+    }
     true
 }
 
@@ -94,6 +104,7 @@ fn count_hashes(commands: &[ShardCommand]) -> usize {
     let hashes = changes.map(|change| match change {
         Change::Stored(run) => run.engine_hashes.len() + run.local_hashes.len(),
         Change::Removed { hashes, .. } => hashes.len(),
+        Change::Located(located) => located.path.len(),
         Change::Cleared { .. } | Change::Unreadable => 0,
         other => panic!("the hashes of {other:?} are not counted"),
     });

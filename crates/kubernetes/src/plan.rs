@@ -114,11 +114,11 @@ pub fn keep_stored_clear_policies(found: &mut Evaluation, known: &[KnownWorker])
 
 /// Returns whether registering `found` would leave the worker as it is.
 fn is_registered_as(found: &WorkerDefinition, registered: &WorkerDefinition) -> bool {
-    if registered.transfer.reported.is_none() {
+    if registered.transfer.reported.is_none() && registered.reported_cache.is_empty() {
         return found == registered;
     }
     let mut found = found.clone();
-    found.keep_reported_transfer(registered);
+    found.keep_reported_settings(registered);
     found == *registered
 }
 

@@ -8,6 +8,7 @@ use super::answer::WorkerMatch;
 use super::elsewhere::{OtherNamespace, longer_match_elsewhere, other_namespaces};
 use super::hashed::HashedQuery;
 use super::layout_match::first_lacking;
+use super::missing_part::find_missing_part;
 use super::prompt::{BlockHashing, Prompt};
 use super::search::Search;
 use crate::hash::SequenceHash;
@@ -388,10 +389,16 @@ impl Explainer<'_, '_> {
         let need = match lacking.required {
             Required::All => return None,
             Required::Window(tokens) => {
+                if let Some(part) = find_missing_part(self.index, stream, search, blocks) {
+                    return Some((part.group, part.to_string()));
+                }
                 format!("the last {tokens} tokens before a boundary (sliding window)")
             }
             Required::RequestWindow(tokens) => {
                 format!("the last {tokens} tokens of the request (drafter window)")
+            }
+            Required::SinceMultiple(tokens) => {
+                format!("the tokens since the last multiple of {tokens} (chunked local attention)")
             }
             Required::State => "the state at a boundary (mamba)".to_owned(),
         };

@@ -24,6 +24,14 @@ struct LaneRange {
     held: u64,
 }
 
+/// Lanes whose hit has the same length. The hit of a lane includes the blocks on the stream's
+/// faster tiers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LaneLength {
+    pub(super) hash_blocks: usize,
+    pub(super) lanes: u64,
+}
+
 /// Sentinel for the hash blocks after the last range, which no lane holds.
 const REST: LaneRange = LaneRange {
     end: usize::MAX,
@@ -183,6 +191,53 @@ impl HeldRanges {
             }
         }
         chunks
+    }
+
+    /// Returns, for each length up to `end`, the lanes that hold its last hash block, and all blocks
+    /// of `block` hash blocks since the last multiple of `size`. At a multiple, these are all lanes.
+    pub(super) fn unbroken_in_chunks(&self, size: usize, block: usize, end: usize) -> Self {
+        let mut unbroken = Self::new();
+        let mut open = u64::MAX;
+        for range in self.0.iter().chain([&REST]) {
+            let range_end = range.end.min(end);
+            while unbroken.end() < range_end {
+                let start = unbroken.end();
+                let boundary = round_down(start, size) + size;
+                unbroken.push(range_end.min(boundary - 1), open & range.held);
+                if round_down(range_end, block) > start {
+                    open &= range.held;
+                }
+                if range_end >= boundary {
+                    open = u64::MAX;
+                    unbroken.push(boundary, open);
+                }
+            }
+        }
+        unbroken
+    }
+
+    /// Makes each of `lanes` that holds a hash block also hold the earlier ones in the same block of
+    /// `size` hash blocks.
+    pub(super) fn with_earlier_in_block(&self, size: usize, lanes: u64) -> Self {
+        let mut reversed = Vec::with_capacity(2 * self.0.len());
+        // The lanes that hold a later hash block in the block that contains the range's end.
+        let mut later = 0;
+        for (range, held) in self.iter().rev() {
+            let last_start = round_down(range.end, size);
+            if last_start < range.end {
+                reversed.push((range.end, held | later));
+            }
+            if last_start >= range.start {
+                reversed.push((last_start, held));
+                later = 0;
+            }
+            later |= held & lanes;
+        }
+        let mut filled = Self::new();
+        for (end, held) in reversed.into_iter().rev() {
+            filled.push(end, held);
+        }
+        filled
     }
 
     /// Returns the number of hash blocks in whole blocks (of `size` hash blocks) that `lane` holds

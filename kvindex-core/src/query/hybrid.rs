@@ -1,6 +1,7 @@
 //! The hit of a stream: the longest prefix that all its KV-cache groups can serve, by the rule of
 //! vLLM's KV cache coordinator. Full attention needs every block, a sliding window the blocks in
-//! the window, and a Mamba group the state at the end. A block counts on whichever tier it is held.
+//! the window, chunked local attention those of its last chunk, and a Mamba group the state at the
+//! end. Slower tiers [continue the device's hit](super::offload).
 //!
 //! Lengths are measured in hash blocks, whose size is the stream's [hash unit](crate::hash_unit). A
 //! block counts as held at its last hash block. For example, with hash blocks of 16 tokens, a
@@ -39,7 +40,8 @@
 //! only up to the longest length that the earlier groups serve.
 
 use super::group_reader::{ChunkGuess, GroupReader, HeldSource};
-use super::held_ranges::{HeldRanges, lcm, round_down};
+use super::held_ranges::{HeldRanges, LaneLength, lcm, round_down};
+use super::offload::DeviceHits;
 use crate::index::workers::groups::{GroupShape, Required};
 use crate::index::workers::layout::{Lanes, LayoutGroup, LayoutWord};
 
@@ -64,14 +66,6 @@ pub(super) struct Matcher<'a> {
     pub(super) source: HeldSource<'a>,
     pub(super) scale: PromptScale,
     pub(super) guess: ChunkGuess,
-}
-
-/// Lanes whose hit has the same length. The hit of a lane includes the blocks on the stream's
-/// faster tiers.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct LaneLength {
-    pub(super) hash_blocks: usize,
-    pub(super) lanes: u64,
 }
 
 /// The hits of all lanes of a word.
@@ -107,13 +101,14 @@ impl Matcher<'_> {
         let step = self.step();
         let counted_group = self.counted_group();
         let mut hits = Hits::default();
-        let mut served = HeldRanges::uniform(self.prompt_hash_blocks(), self.lanes_with_owners());
+        let owner_lanes = self.owner_lanes();
+        let has_slower_tiers = owner_lanes & !self.word.device != 0;
+        let lanes = self.word.lanes.add_up_tiers(owner_lanes);
+        let keeps_usable = has_slower_tiers && self.word.groups.len() > 1;
+        let mut usable_by_group = Vec::new();
+        let mut served = HeldRanges::uniform(self.prompt_hash_blocks(), lanes);
         let mut without_drafters = None;
-        for alike in self
-            .word
-            .groups
-            .chunk_by(|one, next| one.order() == next.order())
-        {
+        for alike in self.alike_groups() {
             let limit = served.held_end();
             if limit == 0 {
                 break;
@@ -121,9 +116,6 @@ impl Matcher<'_> {
             if without_drafters.is_none() && self.may_be_drafter(&alike[0]) {
                 without_drafters = Some(longest_of_lanes(&served, step));
             }
-            // Groups that need the same blocks are tested together, on the blocks that all of them
-            // hold.
-            let need = Need::from_shape(&alike[0].shape, self.scale);
             let mut held_by_all = None;
             for group in alike {
                 let usable = self.reader(group, step, limit).usable_blocks();
@@ -131,16 +123,80 @@ impl Matcher<'_> {
                     hits.counted = usable.clone();
                     hits.counted_size = group.shape.hashes_per_block(self.scale.hash_block_size);
                 }
+                let usable = self.with_inner_lengths(usable, group, step);
+                if keeps_usable {
+                    usable_by_group.push(usable.clone());
+                }
                 held_by_all = Some(add_group(held_by_all, usable, self.word.lanes));
             }
-            let held_by_all = held_by_all.unwrap_or_default();
-            served = served.merge(&need.served_lengths(&held_by_all), |one, other| one & other);
+            let need = Need::from_shape(&alike[0].shape, self.scale);
+            let lengths = need.served_lengths(&held_by_all.unwrap_or_default(), limit);
+            served = served.merge(&lengths, |one, other| one & other);
         }
         hits.lengths = longest_of_lanes(&served, step);
+        if has_slower_tiers
+            && let Some(on_device) = DeviceHits::if_exceeded(self.word, &hits.lengths)
+        {
+            if keeps_usable {
+                served = self.continue_hits(&on_device, served, &usable_by_group);
+            }
+            served = on_device.without_short_loads(
+                served,
+                self.selected,
+                self.scale.hash_block_size,
+                self.guess,
+            );
+            hits.lengths = longest_of_lanes(&served, step);
+        }
         for longer in without_drafters.iter().flatten() {
             hits.cut_by_drafters |= longer.lanes & !served.at(longer.hash_blocks);
         }
         hits
+    }
+
+    /// Keeps those `served` lengths that continue the device's hit with blocks of slower tiers.
+    /// `usable_by_group` is in the order of the word's groups.
+    fn continue_hits(
+        &self,
+        on_device: &DeviceHits<'_>,
+        mut served: HeldRanges,
+        usable_by_group: &[HeldRanges],
+    ) -> HeldRanges {
+        let limit = served.held_end();
+        let mut usable_by_group = usable_by_group.iter();
+        for alike in self.alike_groups() {
+            let mut held_by_all = None;
+            for usable in usable_by_group.by_ref().take(alike.len()) {
+                let usable = on_device.replace_device_blocks(usable);
+                held_by_all = Some(add_group(held_by_all, usable, self.word.lanes));
+            }
+            let need = Need::from_shape(&alike[0].shape, self.scale).for_load();
+            let lengths = need.served_lengths(&held_by_all.unwrap_or_default(), limit);
+            served = served.merge(&lengths, |one, other| one & other);
+        }
+        served
+    }
+
+    /// Returns the groups in sets that need the same blocks. A set is tested at once, on the blocks
+    /// that all its groups hold.
+    fn alike_groups(&self) -> impl Iterator<Item = &[LayoutGroup]> {
+        let groups = &self.word.groups;
+        groups.chunk_by(|one, next| one.order() == next.order())
+    }
+
+    /// Adds the lengths inside the device's blocks of full attention, if a hit can end there. Such a
+    /// block also serves a Mamba state that lies inside it.
+    fn with_inner_lengths(
+        &self,
+        usable: HeldRanges,
+        group: &LayoutGroup,
+        step: usize,
+    ) -> HeldRanges {
+        let block = group.shape.hashes_per_block(self.scale.hash_block_size);
+        if group.shape.required != Required::All || block <= step {
+            return usable;
+        }
+        usable.with_earlier_in_block(block, self.word.device)
     }
 
     /// Returns a group that prevents a match longer than `matched` hash blocks: none of its lanes
@@ -153,9 +209,10 @@ impl Matcher<'_> {
         }
         let lacks = |group: &&LayoutGroup| {
             let usable = self.reader(group, step, next).usable_blocks();
+            let usable = self.with_inner_lengths(usable, group, step);
             let held = add_group(None, usable, self.word.lanes);
             let need = Need::from_shape(&group.shape, self.scale);
-            need.served_lengths(&held).at(next) == 0
+            need.served_lengths(&held, next).at(next) == 0
         };
         let lacking = self.word.groups.iter().filter(lacks);
         lacking.map(|group| group.shape).min_by_key(precedence)
@@ -189,12 +246,10 @@ impl Matcher<'_> {
         shapes.min_by_key(precedence)
     }
 
-    /// Returns the selected lanes whose tier is in use, and the lanes of the same streams' slower
-    /// tiers.
-    fn lanes_with_owners(&self) -> u64 {
+    /// Returns the selected lanes whose tier is in use.
+    fn owner_lanes(&self) -> u64 {
         let owners = self.word.groups.iter().flat_map(|group| &group.owners);
-        let lanes = owners.fold(0, |lanes, owners| lanes | owners.lanes());
-        self.word.lanes.add_up_tiers(lanes & self.selected)
+        owners.fold(0, |lanes, owners| lanes | owners.lanes()) & self.selected
     }
 
     /// Returns true if the group may be a speculative drafter's window that needs fewer blocks than
@@ -202,11 +257,20 @@ impl Matcher<'_> {
     fn may_be_drafter(&self, group: &LayoutGroup) -> bool {
         match group.shape.required {
             Required::RequestWindow(_) => !self.scale.is_whole_request,
-            Required::All | Required::Window(_) | Required::State => group.may_be_drafter,
+            Required::All | Required::Window(_) | Required::SinceMultiple(_) | Required::State => {
+                group.may_be_drafter
+            }
         }
     }
 
     fn reader<'r>(&'r self, group: &'r LayoutGroup, step: usize, limit: usize) -> GroupReader<'r> {
+        // A length inside a block may rest on that block's end.
+        let limit = match group.shape.required {
+            Required::All => {
+                limit.next_multiple_of(group.shape.hashes_per_block(self.scale.hash_block_size))
+            }
+            _ => limit,
+        };
         GroupReader {
             group,
             lanes: self.word.lanes,
@@ -259,13 +323,14 @@ fn longest_of_lanes(served: &HeldRanges, step: usize) -> Vec<LaneLength> {
 ///
 /// A match needs its last block, which may be partial, and each whole block that ends within
 /// `reach` of its end. It needs no block that ends within the first `unneeded` hash blocks of the
-/// prompt.
+/// prompt, or before the last multiple of `chunk`.
 #[derive(Debug, Clone, Copy)]
 struct Need {
     block_size: usize,
     /// How far back from the end of a match blocks are needed. At least 1.
     reach: usize,
     unneeded: usize,
+    chunk: Option<usize>,
 }
 
 /// Lanes that lack a block, and so cannot serve a match that ends between that block and `until`.
@@ -282,6 +347,7 @@ impl Need {
             block_size: shape.hashes_per_block(hash_block_size),
             reach: usize::MAX,
             unneeded: 0,
+            chunk: None,
         };
         match shape.required {
             Required::All => every_block,
@@ -289,6 +355,11 @@ impl Need {
                 reach: tokens.div_ceil(hash_block_size).max(1) as usize,
                 ..every_block
             },
+            Required::SinceMultiple(tokens) if tokens.is_multiple_of(hash_block_size) => Self {
+                chunk: Some((tokens / hash_block_size) as usize),
+                ..every_block
+            },
+            Required::SinceMultiple(_) => every_block,
             Required::State => Self {
                 reach: 1,
                 ..every_block
@@ -303,8 +374,21 @@ impl Need {
         }
     }
 
-    /// Step 2: returns the lanes that can serve a match which ends with each hash block.
-    fn served_lengths(&self, held: &HeldRanges) -> HeldRanges {
+    /// Returns the need of a load from a slower tier. vLLM loads chunked attention like a window.
+    fn for_load(self) -> Self {
+        Self {
+            reach: self.chunk.unwrap_or(self.reach),
+            chunk: None,
+            ..self
+        }
+    }
+
+    /// Step 2: returns the lanes that can serve a match which ends with each hash block up to
+    /// `limit`.
+    fn served_lengths(&self, held: &HeldRanges, limit: usize) -> HeldRanges {
+        if let Some(chunk) = self.chunk {
+            return held.unbroken_in_chunks(chunk, self.block_size, limit);
+        }
         let mut served = HeldRanges::uniform(self.unneeded, u64::MAX);
         // `lacking` is sorted by `until`. Each lane appears once, for the last block that it lacks.
         let mut lacking = Vec::<Lacking>::with_capacity(16);

@@ -135,6 +135,7 @@ fn serves(shape: &GroupShape, held: &Held, hash_blocks: usize) -> bool {
         Required::State => return held[hash_blocks - 1],
         Required::All => 0..end,
         Required::Window(tokens) => end.saturating_sub(tokens as usize)..end,
+        Required::SinceMultiple(tokens) => end - end % tokens as usize..end,
         Required::RequestWindow(tokens) => {
             (held.len() * HASH_BLOCK_SIZE as usize).saturating_sub(tokens as usize)..end
         }
@@ -184,6 +185,71 @@ fn served(held: &Held, shape: &GroupShape, chunk: Chunk, guess: ChunkGuess) -> H
     served
 }
 
+/// Returns the blocks of a group on the device. With Mamba states, a block of full attention also
+/// serves the lengths inside it.
+fn on_device(shapes: &[GroupShape], group: usize, held: &Held) -> Held {
+    let has_states = shapes.iter().any(|shape| shape.required == Required::State);
+    if !has_states || shapes[group].required != Required::All {
+        return held.clone();
+    }
+    let size = (shapes[group].block_size / HASH_BLOCK_SIZE) as usize;
+    let rest_of_block = |at: usize| &held[at..held.len().min((at / size + 1) * size)];
+    (0..held.len())
+        .map(|at| rest_of_block(at).contains(&true))
+        .collect()
+}
+
+/// Returns the hash blocks of the least load from an owner.
+fn least_load(shape: &GroupShape, chunk: Chunk, guess: ChunkGuess) -> usize {
+    let blocks = match (chunk, guess) {
+        _ if shape.required == Required::State => 1,
+        (Chunk::LastListed(blocks), _) | (Chunk::AllListed(blocks), ChunkGuess::Cautious) => blocks,
+        _ => 1,
+    };
+    if blocks == 1 {
+        return 1;
+    }
+    (blocks * shape.block_size / HASH_BLOCK_SIZE) as usize
+}
+
+/// Returns the longest length that every group serves with these blocks.
+fn longest(shapes: &[GroupShape], groups: &[Held], is_allowed: impl Fn(usize) -> bool) -> usize {
+    let has_states = shapes.iter().any(|shape| shape.required == Required::State);
+    let sizes = shapes
+        .iter()
+        .map(|shape| (shape.block_size / HASH_BLOCK_SIZE) as usize);
+    let step = if has_states { 1 } else { sizes.fold(1, lcm) };
+    let is_served = |length: usize| {
+        let mut pairs = shapes.iter().zip(groups);
+        pairs.all(|(shape, held)| serves(shape, held, length))
+    };
+    (1..=groups[0].len())
+        .rev()
+        .find(|length| length.is_multiple_of(step) && is_allowed(*length) && is_served(*length))
+        .unwrap_or(0)
+}
+
+fn add(all: &mut Held, held: &Held) {
+    all.iter_mut()
+        .zip(held)
+        .for_each(|(all, held)| *all |= held);
+}
+
+/// Returns the length of a hit if a block counts on any tier, and possible drafters need nothing.
+fn hit_without_drafters(shapes: &[GroupShape], owned: &[Owned]) -> usize {
+    let hash_blocks = owned[0].2.len();
+    let nothing_needed = |shape| vec![may_be_drafter(shape); hash_blocks];
+    let mut groups: Vec<Held> = shapes.iter().map(nothing_needed).collect();
+    for (tier, group, held, chunk) in owned {
+        let held = match tier {
+            0 => on_device(shapes, *group, held),
+            _ => served(held, &shapes[*group], *chunk, ChunkGuess::Cautious),
+        };
+        add(&mut groups[*group], &held);
+    }
+    longest(shapes, &groups, |_| true)
+}
+
 /// Matches one stream, hash block by hash block. Returns the length, and the blocks and the prefix
 /// of each tier.
 fn naive_hit(
@@ -191,47 +257,49 @@ fn naive_hit(
     owned: &[Owned],
     guess: ChunkGuess,
 ) -> (usize, Vec<(usize, usize)>) {
-    let hash_blocks = owned
-        .first()
-        .map_or(0, |(_, _, hash_blocks, _)| hash_blocks.len());
+    let hash_blocks = owned[0].2.len();
     let reported = shapes
         .iter()
         .position(|shape| shape.required == Required::All)
         .unwrap_or(0);
-    let has_states = shapes.iter().any(|shape| shape.required == Required::State);
-    let sizes = shapes
-        .iter()
-        .map(|shape| (shape.block_size / HASH_BLOCK_SIZE) as usize);
-    let step = if has_states { 1 } else { sizes.fold(1, lcm) };
-    let mut groups = vec![vec![false; hash_blocks]; shapes.len()];
-    let mut tiers = Vec::new();
-    for tier in 0..TIERS.len() {
-        let mut any = false;
+    let device_blocks: Vec<Held> = (0..shapes.len())
+        .map(|group| on_device(shapes, group, &owned[group].2))
+        .collect();
+    let device_hit = longest(shapes, &device_blocks, |_| true);
+    let mut tiers = vec![(owned[reported].2.clone(), device_hit)];
+
+    // A load needs chunked attention as if it were a window.
+    let loaded_shape = |shape: &GroupShape| match shape.required {
+        Required::SinceMultiple(tokens) => GroupShape {
+            required: Required::Window(tokens),
+            ..*shape
+        },
+        _ => *shape,
+    };
+    let loaded_shapes: Vec<GroupShape> = shapes.iter().map(loaded_shape).collect();
+    let computed: Held = (0..hash_blocks).map(|at| at < device_hit).collect();
+    let (loaded_shapes, mut groups) = if shapes.len() == 1 {
+        (shapes.to_vec(), device_blocks)
+    } else {
+        (loaded_shapes, vec![computed; shapes.len()])
+    };
+    let mut least = 1;
+    for tier in 1..TIERS.len() {
         let mut here = vec![false; hash_blocks];
-        for (_, group, held, chunk) in owned.iter().filter(|(at, ..)| *at == tier) {
-            any = true;
+        let owners: Vec<&Owned> = owned.iter().filter(|(at, ..)| *at == tier).collect();
+        for (_, group, held, chunk) in &owners {
             let held = served(held, &shapes[*group], *chunk, guess);
-            groups[*group]
-                .iter_mut()
-                .zip(&held)
-                .for_each(|(all, held)| *all |= held);
+            add(&mut groups[*group], &held);
+            least = least.max(least_load(&shapes[*group], *chunk, guess));
             if *group == reported {
                 here = held;
             }
         }
-        let all = |length: &usize| {
-            shapes
-                .iter()
-                .zip(&groups)
-                .all(|(shape, held)| serves(shape, held, *length))
-        };
-        let length = (1..=hash_blocks)
-            .rev()
-            .filter(|length| length.is_multiple_of(step))
-            .find(all)
-            .unwrap_or(0);
-        if any {
-            tiers.push((here, length));
+        let loaded = longest(&loaded_shapes, &groups, |length| {
+            length >= device_hit + least
+        });
+        if !owners.is_empty() {
+            tiers.push((here, loaded.max(device_hit)));
         }
     }
     let length = tiers.last().map_or(0, |(_, length)| *length);
@@ -264,7 +332,14 @@ fn need() -> impl Strategy<Value = Required> {
             Required::Window(tokens)
         }
     });
-    prop_oneof![Just(Required::All), windows, Just(Required::State)]
+    // A chunk of attention has whole blocks of every size.
+    let chunked = Required::SinceMultiple(6 * HASH_BLOCK_SIZE);
+    prop_oneof![
+        Just(Required::All),
+        windows,
+        Just(Required::State),
+        Just(chunked)
+    ]
 }
 
 fn chunk() -> impl Strategy<Value = Chunk> {
@@ -300,10 +375,9 @@ fn shapes() -> impl Strategy<Value = Vec<GroupShape>> {
 fn owners(groups: usize, hash_blocks: usize) -> impl Strategy<Value = Vec<Owned>> {
     let every = (0..TIERS.len()).flat_map(|tier| (0..groups).map(move |group| (tier, group)));
     let owned = every.map(|(tier, group)| {
-        let there = prop::bool::weighted(if tier == 0 { 1.0 } else { 0.5 });
-        (there, held(hash_blocks), chunk()).prop_map(move |(there, held, chunk)| {
+        (any::<bool>(), held(hash_blocks), chunk()).prop_map(move |(there, held, chunk)| {
             let chunk = if tier == 0 { Chunk::Block } else { chunk };
-            there.then_some((tier, group, held, chunk))
+            (there || tier == 0).then_some((tier, group, held, chunk))
         })
     });
     let owned: Vec<_> = owned.collect();
@@ -329,13 +403,8 @@ fn compare(shapes: &[GroupShape], streams: &[Vec<Owned>], lanes: Lanes) {
             "stream {stream}"
         );
 
-        let mut with_drafters = owned.clone();
-        for (tier, group, held, _) in &mut with_drafters {
-            if *tier == 0 && may_be_drafter(&shapes[*group]) {
-                held.fill(true);
-            }
-        }
-        let is_cut = naive_hit(shapes, &with_drafters, ChunkGuess::Cautious).0 > expected.0;
+        let is_cut =
+            shapes.iter().any(may_be_drafter) && hit_without_drafters(shapes, owned) > expected.0;
         let cut = found.cut_by_drafters & lane(lanes, stream, 3);
         assert_eq!(cut != 0, is_cut, "drafters of stream {stream}");
     }

@@ -99,6 +99,9 @@ impl MatchDoubts {
         if own.has_blocks && stream.assumes_full_attention() {
             self.always.insert(Doubt::AssumedFullAttention);
         }
+        if own.has_blocks && causes.hides_states {
+            self.always.insert(Doubt::HiddenStates);
+        }
         if causes.has_unknown_groups {
             self.always.insert(Doubt::UnknownGroups);
         }
@@ -110,7 +113,7 @@ impl MatchDoubts {
             if counts_slower_tiers {
                 self.always.insert(Doubt::SilentClear);
             }
-        } else if stream.silent_clear {
+        } else if stream.has_ambiguous_clear() {
             self.beyond_device.insert(Doubt::SilentClear);
         }
         if matches!(query.prompt, Prompt::EngineHashes(_)) {

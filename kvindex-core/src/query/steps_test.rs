@@ -209,7 +209,10 @@ fn plain_engine_with_a_chunked_tier_is_matched_by_layout_only_beyond_the_device(
         index.apply_batch(&stream, BatchSeq(0), &batch).unwrap();
 
         let found = index.find(&Query::tokens("m", &tokens)).unwrap();
-        assert_eq!(found.workers[0].matched_blocks, 8);
+        assert_eq!(
+            found.workers[0].matched_blocks, on_device,
+            "half a chunk is not loaded"
+        );
         let layouts = SCRATCH.with_borrow(|scratch| scratch.measured.by_layout.len());
         assert_eq!(
             layouts > 0,

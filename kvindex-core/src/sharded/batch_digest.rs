@@ -34,6 +34,8 @@ pub(super) fn batch_digest(engine_time_ms: u64, changes: &[Change]) -> u64 {
             }
             Change::Cleared { .. } => words.push(2),
             Change::Unreadable => words.push(3),
+            // The engine has not sent it.
+            Change::Located(_) => {}
         }
     }
     xxh3_64(words.0.as_flattened())

@@ -359,8 +359,11 @@ impl ShardWriter<'_> {
             let worker = stream.worker.clone();
             return Err(ApplyError::UnknownWorker { worker });
         };
-        let changes = hasher.hash(batch);
-        let digest = batch_digest(batch.engine_time_ms, &changes);
+        let mut changes = hasher.learn_groups(batch);
+        // These first changes stay out of the digest, because a retry no longer has them.
+        let first_event = changes.len();
+        hasher.hash_events(batch, &mut changes);
+        let digest = batch_digest(batch.engine_time_ms, &changes[first_event..]);
         let events = StreamEvents::new(stream.clone(), generation, [Batch { seq, changes }].into());
         Ok(events
             .with_at_ms(batch.engine_time_ms)

@@ -65,6 +65,11 @@ impl Path {
         self.0.push(PathRange { range, start });
     }
 
+    /// Returns each range, with the index of its first block in the prompt.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (usize, RunRange)> {
+        self.0.iter().map(|path| (path.start, path.range))
+    }
+
     /// Returns the index after each range's last block in the prompt, ascending.
     pub(crate) fn ends(&self) -> impl DoubleEndedIterator<Item = usize> + ExactSizeIterator {
         self.0.iter().map(|path| path.start + path.range.len)

@@ -294,6 +294,9 @@ impl ReplicaPair {
 
     fn evict(&mut self) {
         let newest = [0, 2, 3].map(|worker| (worker, self.store_newest(worker)));
+        let newest_matched = newest
+            .each_ref()
+            .map(|(worker, chain)| self.matched(*worker, chain));
         let budget = self.budget(&newest);
         let chains: Vec<Vec<SequenceHash>> =
             self.prompts.iter().map(|prompt| chain(prompt)).collect();
@@ -336,8 +339,12 @@ impl ReplicaPair {
                 );
             }
         }
-        for (worker, chain) in &newest {
-            assert_eq!(self.matched(*worker, chain), chain.len(), "a newest prompt");
+        for ((worker, chain), matched) in newest.iter().zip(newest_matched) {
+            assert_eq!(self.matched(*worker, chain), matched, "a newest prompt");
+            // A hybrid model cannot use a prefix whose groups are on different tiers.
+            if self.engines.second.is_none() || self.engines.tiers.len() == 1 {
+                assert_eq!(matched, chain.len());
+            }
         }
         assert_eq!(
             self.indexes[0].internal().digest(),

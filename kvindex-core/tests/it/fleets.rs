@@ -174,6 +174,13 @@ impl Tiered {
         let matched = (0..common)
             .take_while(|block| holds(0, *block) || in_whole_chunk(*block))
             .count();
+        let prefix = (0..common).take_while(|block| holds(0, *block)).count();
+        // A load of less than one chunk is none.
+        let matched = if matched - prefix < self.chunk {
+            prefix
+        } else {
+            matched
+        };
         let on_device = (0..matched).map(|block| holds(0, block));
         [
             matched,

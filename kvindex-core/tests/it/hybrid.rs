@@ -141,8 +141,8 @@ fn groups_with_different_block_sizes_match_across_batches() {
     rig.index.internal().check_invariants().unwrap();
     assert_eq!(
         only(&rig, b"xy").matched_tokens,
-        0,
-        "there is no state at the end of the block"
+        2,
+        "the block serves the state inside it"
     );
     rig.send(
         "a",

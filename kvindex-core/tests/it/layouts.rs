@@ -214,6 +214,7 @@ fn step() -> impl Strategy<Value = LayoutStep> {
 enum ReadFrom {
     /// By the engine itself.
     BothTiers,
+    Device,
     /// By a peer.
     HostAlone,
 }
@@ -448,40 +449,58 @@ impl LayoutWorld {
         }
     }
 
-    /// Returns the longest prefix that every group can serve, in units.
+    /// Returns the longest prefix that the engine or a peer can reuse, in units.
     fn reusable(&self, path: &[u8], tiers: ReadFrom) -> usize {
         self.reusable_at_stride(path, tiers, 1)
     }
 
     /// Like [`Self::reusable`], but takes a block for held unless its end is a multiple of `stride`.
     fn reusable_at_stride(&self, path: &[u8], tiers: ReadFrom, stride: usize) -> usize {
+        let on_any_tier = self.served(path, tiers, stride);
+        if tiers != ReadFrom::BothTiers {
+            return on_any_tier;
+        }
+        let on_device = self.served(path, ReadFrom::Device, stride);
+        // A load needs all groups, and the host has only the first.
+        let is_loaded = self.layout.groups.len() == 1
+            && match self.layout.host {
+                Host::Larger(_) => true,
+                // The index cannot know the size of these chunks.
+                Host::Ended(_) if !self.layout.registered => true,
+                Host::Named(_) | Host::Ended(_) => on_any_tier - on_device >= self.chunk(),
+            };
+        if is_loaded { on_any_tier } else { on_device }
+    }
+
+    /// Returns the longest prefix that every group can serve with its blocks on these tiers.
+    fn served(&self, path: &[u8], tiers: ReadFrom, stride: usize) -> usize {
         let chunk = self.chunk();
         let holds = |group: usize, end: usize| {
-            let on_host = || {
-                self.host
-                    .contains_key(&path[..end.next_multiple_of(chunk).min(path.len())])
+            let chunk_end = end.next_multiple_of(chunk);
+            let is_in = |held: &CopiesByPath, end| {
+                path.get(..end)
+                    .is_some_and(|prefix| held.contains_key(prefix))
             };
-            let in_chunk = group == 0 && end.next_multiple_of(chunk) <= path.len();
-            let on_device = self.device[group].contains_key(&path[..end]);
-            tiers == ReadFrom::BothTiers && on_device || in_chunk && on_host()
+            tiers != ReadFrom::HostAlone && is_in(&self.device[group], end)
+                || tiers != ReadFrom::Device && group == 0 && is_in(&self.host, chunk_end)
         };
+        let groups = &self.layout.groups;
+        let has_states = groups.iter().any(|group| group.kind == GroupKind::Mamba);
         let serves = |end: &usize| {
-            self.layout
-                .groups
-                .iter()
-                .enumerate()
-                .all(|(number, group)| {
-                    let blocks = end / group.hashes_per_block;
-                    let seen = match group.kind {
-                        GroupKind::Mamba => return holds(number, *end),
-                        GroupKind::SlidingWindow => group.window_blocks(),
-                        _ => blocks,
-                    };
-                    end.is_multiple_of(group.hashes_per_block)
-                        && (blocks.saturating_sub(seen) + 1..=blocks)
-                            .map(|block| block * group.hashes_per_block)
-                            .all(|end| !end.is_multiple_of(stride) || holds(number, end))
-                })
+            groups.iter().enumerate().all(|(number, group)| {
+                let blocks = end.div_ceil(group.hashes_per_block);
+                let seen = match group.kind {
+                    GroupKind::Mamba => return holds(number, *end),
+                    GroupKind::SlidingWindow => group.window_blocks(),
+                    _ => blocks,
+                };
+                // A block of full attention also serves a state inside it.
+                let may_end_inside = has_states && group.kind == GroupKind::Full;
+                (may_end_inside || end.is_multiple_of(group.hashes_per_block))
+                    && (blocks.saturating_sub(seen) + 1..=blocks)
+                        .map(|block| block * group.hashes_per_block)
+                        .all(|end| !end.is_multiple_of(stride) || holds(number, end))
+            })
         };
         (1..=path.len()).rev().find(serves).unwrap_or(0)
     }

@@ -278,7 +278,13 @@ fn group_announced_only_by_placeholders_counts() {
     };
     rig.send(
         "a",
-        vec![store(b"xy", 0), hold(b"xy"), hold(b"x"), evict(b"xy")],
+        vec![
+            store(b"xy", 0),
+            on_host(store(b"x", 0)),
+            hold(b"xy"),
+            hold(b"x"),
+            evict(b"xy"),
+        ],
     );
     let found = by_tokens(&rig.index, b"xy");
     assert_eq!(

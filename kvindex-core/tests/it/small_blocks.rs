@@ -15,31 +15,31 @@ use kvindex_core::{
 use crate::rig::{MODEL, Rig, stream};
 
 /// Tokens per small block.
-const SMALL: u32 = 4;
+pub(crate) const SMALL: u32 = 4;
 /// Tokens per block of full attention.
-const LARGE: u32 = 8;
+pub(crate) const LARGE: u32 = 8;
 
 /// An engine with a group of small blocks, and then one of full attention.
-struct Engine {
-    index: KvIndex,
+pub(crate) struct Engine {
+    pub(crate) index: KvIndex,
     kind: GroupKind,
     window: Option<u32>,
     lookahead: usize,
-    next_seq: u64,
+    pub(crate) next_seq: u64,
 }
 
 /// Returns a prompt whose tokens occur in no other.
-fn prompt(number: u32, length: u32) -> Vec<u32> {
+pub(crate) fn prompt(number: u32, length: u32) -> Vec<u32> {
     (0..length).map(|at| number * 100_000 + at).collect()
 }
 
 /// Returns the engine hash of the first `end` tokens.
-fn hash(prompt: &[u32], end: u32) -> EngineBlockHash {
+pub(crate) fn hash(prompt: &[u32], end: u32) -> EngineBlockHash {
     EngineBlockHash(u64::from(prompt[end as usize - 1]) + 1)
 }
 
 impl Engine {
-    fn with_window(tokens: u32, lookahead: usize) -> Self {
+    pub(crate) fn with_window(tokens: u32, lookahead: usize) -> Self {
         Self {
             index: Rig::new(&["a"]).index,
             kind: GroupKind::SlidingWindow,
@@ -59,7 +59,7 @@ impl Engine {
 
     /// Returns an event with the tokens `start..end`, which lists the blocks that end after
     /// `listed_after`.
-    fn event(
+    pub(crate) fn event(
         &self,
         prompt: &[u32],
         size: u32,
@@ -75,7 +75,7 @@ impl Engine {
             .with_lookahead(lookahead.collect())
     }
 
-    fn small(&self, prompt: &[u32], end: u32) -> KvEvent {
+    pub(crate) fn small(&self, prompt: &[u32], end: u32) -> KvEvent {
         let kept = self.window.unwrap_or(SMALL).min(end);
         let event = self.event(prompt, SMALL, [0, end - kept, end]);
         KvEvent::BlockStored(
@@ -85,13 +85,13 @@ impl Engine {
         )
     }
 
-    fn full(&self, prompt: &[u32], size: u32, start: u32, end: u32) -> KvEvent {
+    pub(crate) fn full(&self, prompt: &[u32], size: u32, start: u32, end: u32) -> KvEvent {
         let event = self.event(prompt, size, [start, start, end]);
         KvEvent::BlockStored(event.with_group(Group(1)).with_kind(Some(GroupKind::Full)))
     }
 
     /// Caches the prompt's whole blocks.
-    fn serve(&mut self, prompt: &[u32]) {
+    pub(crate) fn serve(&mut self, prompt: &[u32]) {
         let end = (prompt.len() - self.lookahead) as u32 / LARGE * LARGE;
         self.send(vec![
             self.small(prompt, end),
@@ -99,7 +99,7 @@ impl Engine {
         ]);
     }
 
-    fn send(&mut self, events: Vec<KvEvent>) {
+    pub(crate) fn send(&mut self, events: Vec<KvEvent>) {
         let batch = EventBatch::new(events);
         // Some tests expect refused blocks, and check the stamp.
         _ = self
@@ -109,7 +109,7 @@ impl Engine {
         self.index.internal().check_invariants().unwrap();
     }
 
-    fn find(&self, prompt: &[u32]) -> WorkerMatch {
+    pub(crate) fn find(&self, prompt: &[u32]) -> WorkerMatch {
         let query = Query::tokens(MODEL, prompt);
         self.index.find(&query).unwrap().workers.remove(0)
     }
@@ -123,6 +123,18 @@ impl Engine {
 
     fn is_mostly_unplaced(&self) -> bool {
         self.index.stream(&stream("a")).unwrap().is_mostly_unplaced
+    }
+}
+
+#[test]
+fn retry_of_a_batch_that_shows_new_groups_changes_nothing() {
+    for mut engine in [Engine::with_window(2 * LARGE, 0), Engine::with_mamba(0)] {
+        let prompt = prompt(1, 4 * LARGE);
+        engine.serve(&prompt);
+        let before = engine.index.stream(&stream("a"));
+        engine.next_seq -= 1;
+        engine.serve(&prompt);
+        assert_eq!(engine.index.stream(&stream("a")), before);
     }
 }
 
@@ -148,18 +160,6 @@ fn small_blocks_match_exactly_in_the_unit_of_full_attention() {
             );
         }
     }
-}
-
-/// This is the price of that unit, which `docs/reference/limits.md` lists.
-#[test]
-fn match_by_tokens_overlooks_an_evicted_small_block_inside_a_unit() {
-    let mut engine = Engine::with_window(2 * LARGE, 0);
-    let prompt = prompt(1, 5 * LARGE);
-    engine.serve(&prompt);
-    let oldest = hash(&prompt, 3 * LARGE + SMALL);
-    engine.send(vec![KvEvent::BlockRemoved(BlockRemoved::new(vec![oldest]))]);
-    assert_eq!(engine.find(&prompt).matched_blocks, 5);
-    assert_eq!(engine.find_by_engine_hashes(&prompt), 0);
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! Finds the store events that prove their prefix is cached, and inserts a store event for the part
 //! of the prefix that the index lacks. The prefix's hashes come from a *chain*: the block hashes of
-//! a sampled query's prompt.
+//! a sampled query's prompt. Chains also give partial blocks their positions.
 
-use kvindex_core::command::{Batch, Change, Changes, StoredChain};
+use hashbrown::HashSet;
+use kvindex_core::command::{Batch, Change, Changes, LocatedBlock, StoredChain};
 use kvindex_core::engine::{GroupKind, GroupSpec};
+use kvindex_core::internal::SampledStream;
 use kvindex_core::limits::MAX_BATCH_BYTES;
-use kvindex_core::{
-    BatchSeq, EngineBlockHash, EngineKind, KvIndex, StreamHasher, StreamId, Tier, WorkerSpec,
-};
+use kvindex_core::{BatchSeq, EngineBlockHash, EngineKind, KvIndex, StreamHasher, StreamId, Tier};
 use parking_lot::RwLock;
 
 use super::chain::ChainSource;
@@ -17,41 +17,57 @@ use super::table::{ChainTable, TableChain};
 /// do not fit are recovered at later store events.
 const MAX_INSERTED_BYTES: usize = 2 << 20;
 
-/// Inserts recovered prefixes into one batch of a stream that missed events.
+/// Inserts recovered prefixes and the positions of partial blocks into one batch of a stream.
 pub(super) struct Insertion<'a> {
     pub(super) index: &'a KvIndex,
     pub(super) stream: &'a StreamId,
-    pub(super) worker: &'a WorkerSpec,
+    pub(super) sampled: &'a SampledStream,
     pub(super) hasher: &'a StreamHasher,
     pub(super) table: &'a RwLock<ChainTable>,
 }
 
 impl Insertion<'_> {
-    /// Inserts the missing prefixes, and returns their number.
+    /// Inserts the missing prefixes and positions, and returns the number of prefixes.
     pub(super) fn apply(&self, changes: &mut Changes) -> usize {
-        let mut prefixes = Vec::new();
+        // Each insertion has the index of the change that it precedes.
+        let mut insertions = Vec::new();
         let mut inserted_bytes = 0;
+        let mut inserted = 0;
+        let mut located = HashSet::new();
         for (position, change) in changes.iter().enumerate() {
-            if inserted_bytes < MAX_INSERTED_BYTES
-                && let Change::Stored(child) = change
+            let Change::Stored(child) = change else {
+                continue;
+            };
+            if inserted_bytes >= MAX_INSERTED_BYTES {
+                break;
+            }
+            if self.sampled.has_missed_events
                 && self.proves_prefix(child)
                 && let Some(prefix) = self.missing_prefix(child)
             {
                 inserted_bytes += 8 * (prefix.engine_hashes.len() + prefix.local_hashes.len());
-                prefixes.push((position, Change::Stored(prefix)));
+                inserted += 1;
+                insertions.push((position, Change::Stored(prefix)));
+            }
+            // The other groups find the position by the engine hash.
+            for partial in self.partial_blocks(child) {
+                if located.insert(partial.block) {
+                    inserted_bytes += 8 * partial.path.len();
+                    insertions.push((position + 1, Change::Located(partial)));
+                }
             }
         }
-        let inserted = prefixes.len();
-        if inserted == 0 {
+        if insertions.is_empty() {
             return 0;
         }
-        let mut prefixes = prefixes.into_iter().peekable();
-        let mut extended = Vec::with_capacity(changes.len() + inserted);
-        for (position, change) in changes.iter().enumerate() {
-            let prefix = prefixes.next_if(|(before, _)| *before == position);
-            extended.extend(prefix.map(|(_, prefix)| prefix));
-            extended.push(change.clone());
+        let mut extended = Vec::with_capacity(changes.len() + insertions.len());
+        let mut copied = 0;
+        for (position, insertion) in insertions {
+            extended.extend_from_slice(&changes[copied..position]);
+            extended.push(insertion);
+            copied = position;
         }
+        extended.extend_from_slice(&changes[copied..]);
         let extended = Batch::new(BatchSeq(0), extended.into());
         // Skip the insertions if they exceed the batch size limit, because the whole batch would be
         // lost.
@@ -60,6 +76,34 @@ impl Insertion<'_> {
         }
         *changes = extended.changes;
         inserted
+    }
+
+    /// Returns the positions of an event's blocks that end inside a block of full attention, as far
+    /// as a sample contains them.
+    fn partial_blocks(&self, stored: &StoredChain) -> Vec<LocatedBlock> {
+        if !self.sampled.has_partial_blocks || stored.tier != Tier::Device {
+            return Vec::new();
+        }
+        let tokens = stored.block_size.saturating_mul(stored.hashes_per_block);
+        let is_larger =
+            |spec: &&GroupSpec| spec.kind == GroupKind::Full && spec.block_size > tokens;
+        let Some(full) = self.hasher.device_groups().iter().find(is_larger) else {
+            return Vec::new();
+        };
+        let unit = self.sampled.engine_hash_tokens;
+        let source = ChainSource::Tokens {
+            adapter: stored.lora.as_deref().map(str::to_owned),
+            block_size: unit,
+            scheme: stored.scheme,
+        };
+        let table = self.table.read();
+        let locate = |block: &EngineBlockHash| {
+            let (sampled, end) = table.find(&source, *block)?;
+            let inside = end.checked_rem(full.block_size.checked_div(unit)? as usize)?;
+            let path = sampled.sequence_hashes.get(end - inside..end)?;
+            (inside > 0).then(|| LocatedBlock::new(stored, *block, unit, path.into()))
+        };
+        stored.engine_hashes.iter().filter_map(locate).collect()
     }
 
     /// Returns true if a store event proves that the engine holds all preceding blocks in the same
@@ -77,8 +121,9 @@ impl Insertion<'_> {
         }
         let groups = self.hasher.device_groups();
         let registered = self
+            .sampled
             .worker
-            .groups
+            .matched_groups()
             .iter()
             .find(|spec| spec.group == child.group);
         // Require whole blocks: the parent of a partial block may be a hash that the engine never
@@ -101,7 +146,7 @@ impl Insertion<'_> {
             // The group's kind is unknown. Assume full attention if it is the only group, which is
             // nearly always right. For vLLM, the index marks such matches as possibly wrong (a
             // *doubt*).
-            None => groups.len() == 1 && self.worker.groups.is_empty(),
+            None => groups.len() == 1 && self.sampled.worker.matched_groups().is_empty(),
         }
     }
 
@@ -118,7 +163,7 @@ impl Insertion<'_> {
         if let Some((sampled, end)) = find(from_tokens) {
             return self.prefix_with_tokens(child, &sampled, end);
         }
-        if self.worker.engine != EngineKind::Sglang || child.hashes_per_block != 1 {
+        if self.sampled.worker.engine != EngineKind::Sglang || child.hashes_per_block != 1 {
             return None;
         }
         let (sampled, end) = find(ChainSource::Caller)?;

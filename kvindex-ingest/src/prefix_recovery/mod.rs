@@ -22,6 +22,10 @@
 //! blocks are inserted without tokens. The engine's event then proves only the last of them, so the
 //! index keeps them out of all matches by tokens.
 //!
+//! Samples also place *partial blocks*, with which a hit of some Mamba hybrids can end inside a
+//! block of full attention. Their events have only the last tokens, and many prompts end alike, so
+//! only the engine hash identifies the prompt. Such a stream needs samples as long as it runs.
+//!
 //! Samples and chains are not part of the index. Replicas receive the inserted stores through the
 //! log.
 
@@ -29,6 +33,8 @@ mod chain;
 #[cfg(test)]
 mod histories_test;
 mod insertion;
+#[cfg(test)]
+mod partial_test;
 #[cfg(test)]
 mod recovery_test;
 #[cfg(test)]
@@ -42,20 +48,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use kvindex_core::command::Changes;
+use kvindex_core::internal::SampleNeed;
 use kvindex_core::query::Lengths;
 use kvindex_core::{KvIndex, Prompt, Query, StreamHasher, StreamId, Tier, WorkerSpec};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use crate::counters::Counter;
 use chain::Chain;
 pub use chain::HashSettings;
 pub use sample::Sample;
-use sample::{HashBudget, MAX_SAMPLE_BLOCKS, MIN_BLOCK_COST, SampledPrompt, TokenSample};
+use sample::{HashBudget, HashRate, MAX_SAMPLE_BLOCKS, MIN_BLOCK_COST, SampledPrompt, TokenSample};
 use table::ChainTable;
 
 /// Capacity of all tenants' chain tables together, in blocks: 16 seconds of samples from three
-/// nodes at the maximum hashing rate. They take 37 MB; above 458,752 blocks, the hash map would
+/// nodes at the maximum hashing rate, or 19 with partial blocks of 128 tokens. They take 37 MB; above 458,752 blocks, the hash map would
 /// double.
 const MAX_TABLE_BLOCKS: usize = 450_000;
 /// Maximum number of samples per tenant that wait to be hashed.
@@ -64,17 +72,29 @@ const MAX_WAITING_SAMPLES: usize = 16;
 /// The sampled queries of one index, and the engine hashes of their prompts.
 ///
 /// The caller [offers](Self::offer) each query for sampling, and runs one task that
-/// [hashes](Self::hash) the [samples](Self::next_sample). The tenants with missed events have equal
+/// [hashes](Self::hash) the [samples](Self::next_sample). The tenants that need samples have equal
 /// shares of the hashing budget and of the chain table, so one tenant's queries never displace
 /// another's.
 #[derive(Debug, Default)]
 pub struct PrefixRecovery {
     tenants: RwLock<BTreeMap<String, Arc<TenantState>>>,
-    /// Number of tenants with missed events when chains were last added.
+    /// Number of tenants that needed samples when chains were last added.
     shares: AtomicUsize,
     /// Whether any chain was ever added. Until then, checking this flag is the only cost per batch.
     has_chains: AtomicBool,
     sample_queued: Notify,
+    counters: SampleCounters,
+}
+
+/// Counts the queries of models that need samples.
+#[derive(Debug, Default)]
+pub struct SampleCounters {
+    /// Queries that were taken as samples.
+    pub queued: Counter,
+    /// Queries that the budget or the queue had no room for.
+    pub skipped: Counter,
+    /// Samples that were hashed.
+    pub hashed: Counter,
 }
 
 #[derive(Debug, Default)]
@@ -96,7 +116,7 @@ pub struct SampledChains {
 }
 
 impl PrefixRecovery {
-    /// Queues a query as a sample if it has tokens, a stream of its model has missed events, and
+    /// Queues a query as a sample if it has tokens, a stream of its model needs samples, and
     /// the budget allows. `lengths` returns the query's matches, and is called only while the
     /// budget is short. O(shards); a sample's tokens are copied.
     pub fn offer<L: Borrow<Lengths>>(
@@ -119,9 +139,9 @@ impl PrefixRecovery {
             let on_device = lengths.borrow().up_to(&Tier::Device);
             on_device.map(|(_, tokens)| tokens).max().unwrap_or(0)
         };
-        if self.admit(index, query, tokens.len(), longest_match) {
+        if let Some(need) = self.admit(index, query, tokens.len(), longest_match) {
             let sample = TokenSample::new(query, tokens, salt, items);
-            self.enqueue(query, SampledPrompt::Tokens(sample));
+            self.enqueue(query, SampledPrompt::Tokens(sample), need);
         }
     }
 
@@ -132,43 +152,47 @@ impl PrefixRecovery {
             return;
         };
         let hashes = &hashes[..hashes.len().min(MAX_SAMPLE_BLOCKS)];
-        if self.admit(index, query, hashes.len() * MIN_BLOCK_COST, || {
-            matched_tokens
-        }) {
-            self.enqueue(query, SampledPrompt::EngineHashes(hashes.to_vec()));
+        let size = hashes.len() * MIN_BLOCK_COST;
+        if let Some(need) = self.admit(index, query, size, || matched_tokens) {
+            self.enqueue(query, SampledPrompt::EngineHashes(hashes.to_vec()), need);
         }
     }
 
-    /// Decides whether to sample a query of `size` tokens, and charges the budget if so.
+    /// Decides whether to sample a query of `size` tokens, and if so, charges the budget and
+    /// returns the reason.
     fn admit(
         &self,
         index: &KvIndex,
         query: &Query<'_>,
         size: usize,
         longest_match: impl FnOnce() -> usize,
-    ) -> bool {
-        if size == 0
-            || !index
-                .internal()
-                .model_has_missed_events(query.tenant, query.model)
-        {
-            return false;
+    ) -> Option<SampleNeed> {
+        if size == 0 {
+            return None;
         }
+        let need = index.internal().sample_need(query.tenant, query.model)?;
         let tenant = self.tenant(query.tenant);
-        if tenant.waiting.lock().len() >= MAX_WAITING_SAMPLES {
-            return false;
+        let has_room = tenant.waiting.lock().len() < MAX_WAITING_SAMPLES;
+        // After missed events, a miss has the most to recover. A partial block follows any prompt.
+        let is_urgent =
+            || need == SampleNeed::PartialBlocks || 2 * longest_match() <= query.prompt_tokens();
+        let shares = self.shares();
+        let rate = HashRate { need, shares };
+        let cost = sample::advance_cost(size);
+        if !has_room || !tenant.budget.try_charge(cost, rate, is_urgent) {
+            self.counters.skipped.add(1);
+            return None;
         }
-        let is_miss = || 2 * longest_match() <= query.prompt_tokens();
-        tenant
-            .budget
-            .try_charge(sample::advance_cost(size), self.shares(), is_miss)
+        self.counters.queued.add(1);
+        Some(need)
     }
 
-    fn enqueue(&self, query: &Query<'_>, prompt: SampledPrompt) {
+    fn enqueue(&self, query: &Query<'_>, prompt: SampledPrompt, need: SampleNeed) {
         let sample = Sample {
             tenant: query.tenant.to_owned(),
             model: query.model.to_owned(),
             prompt,
+            need,
         };
         let tenant = self.tenant(query.tenant);
         tenant.sampled_models.lock().insert(sample.model.clone());
@@ -202,7 +226,7 @@ impl PrefixRecovery {
             .find_map(|tenant| tenant.waiting.lock().pop_front())
     }
 
-    /// Hashes a sample in each way that the engines with missed events may use, and adds the chains
+    /// Hashes a sample in each way that the engines that need samples may use, and adds the chains
     /// to the table. Returns them for other nodes; `None` if there are none. Takes up to 1 µs for
     /// each block and chain.
     pub fn hash(
@@ -213,7 +237,7 @@ impl PrefixRecovery {
     ) -> Option<SampledChains> {
         let streams = index
             .internal()
-            .streams_with_missed_events(&sample.tenant, &sample.model);
+            .sampled_streams(&sample.tenant, &sample.model);
         let shares = self.update_shares(index);
         // Leave half of the table to earlier samples, whose requests may still wait at their
         // engines.
@@ -225,17 +249,24 @@ impl PrefixRecovery {
             SampledPrompt::EngineHashes(hashes) => vec![Chain::from_caller(hashes, max_blocks)],
         };
         let cost = sample::remaining_cost(sample, streams.len(), &chains);
-        self.tenant(&sample.tenant).budget.charge(cost, shares);
-        if chains.is_empty() {
-            return None;
-        }
-        let sampled = SampledChains {
+        let need = sample.need;
+        let budget = &self.tenant(&sample.tenant).budget;
+        budget.charge(cost, HashRate { need, shares });
+        let sampled = (!chains.is_empty()).then(|| SampledChains {
             tenant: sample.tenant.clone(),
             model: sample.model.clone(),
             chains,
-        };
-        self.store(sampled.clone(), shares);
-        Some(sampled)
+        });
+        if let Some(sampled) = &sampled {
+            self.store(sampled.clone(), shares);
+        }
+        self.counters.hashed.add(1);
+        sampled
+    }
+
+    /// Returns the counts of sampled queries.
+    pub fn counters(&self) -> &SampleCounters {
+        &self.counters
     }
 
     /// Adds the chains that another node has computed. O(their blocks).
@@ -244,8 +275,8 @@ impl PrefixRecovery {
     }
 
     /// Finds the store events whose prefix must be cached but is missing from the index, and
-    /// inserts a store event for that prefix before each. Returns the number inserted. `hasher`
-    /// must have hashed `changes`. The index may lag behind the stream, which only causes a
+    /// inserts a store event for that prefix before each. Returns the number inserted. Also inserts
+    /// the positions of partial blocks. `hasher` must have hashed `changes`. The index may lag behind the stream, which only causes a
     /// redundant or delayed insertion.
     pub fn insert_prefixes(
         &self,
@@ -257,16 +288,16 @@ impl PrefixRecovery {
         if !self.has_chains.load(Ordering::Relaxed) {
             return 0;
         }
-        let Some(worker) = index.internal().worker_with_missed_events(stream) else {
+        let Some(sampled) = index.internal().sampled_stream(stream) else {
             return 0;
         };
-        let Some(tenant) = self.tenants.read().get(&worker.tenant).cloned() else {
+        let Some(tenant) = self.tenants.read().get(&sampled.worker.tenant).cloned() else {
             return 0;
         };
         let insertion = insertion::Insertion {
             index,
             stream,
-            worker: &worker,
+            sampled: &sampled,
             hasher,
             table: &tenant.table,
         };
@@ -296,9 +327,9 @@ impl PrefixRecovery {
         self.shares.load(Ordering::Relaxed).max(1)
     }
 
-    /// Divides the table among the tenants that have missed events now, and returns their number.
+    /// Divides the table among the tenants that need samples now, and returns their number.
     fn update_shares(&self, index: &KvIndex) -> usize {
-        let recovering = index.internal().tenants_with_missed_events();
+        let recovering = index.internal().tenants_needing_samples();
         let shares = recovering.len().max(1);
         self.shares.store(shares, Ordering::Relaxed);
         self.tenants

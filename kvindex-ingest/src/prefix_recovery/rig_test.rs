@@ -7,6 +7,7 @@ use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::{GroupKind, Release};
 use kvindex_core::hash::ExtraKey;
 use kvindex_core::ids::Generation;
+use kvindex_core::internal::SampleNeed;
 use kvindex_core::internal::mirror::{HashProfile, MirrorLora, MirrorPrompt};
 use kvindex_core::query::Tokens;
 use kvindex_core::worker::CopyPolicy;
@@ -196,7 +197,11 @@ impl Rig {
     pub(super) fn force_sample(&self, request: &Request) {
         let query = request.query();
         let sample = TokenSample::new(&query, Tokens::Ids(&request.tokens), request.salt, &[]);
-        self.recovery.enqueue(&query, SampledPrompt::Tokens(sample));
+        self.recovery.enqueue(
+            &query,
+            SampledPrompt::Tokens(sample),
+            SampleNeed::MissedEvents,
+        );
         assert!(self.hash_sample());
     }
 
@@ -208,8 +213,11 @@ impl Rig {
     }
 
     pub(super) fn force_hash_sample(&self, hashes: Vec<EngineBlockHash>) {
-        self.recovery
-            .enqueue(&self.hash_query(&[]), SampledPrompt::EngineHashes(hashes));
+        self.recovery.enqueue(
+            &self.hash_query(&[]),
+            SampledPrompt::EngineHashes(hashes),
+            SampleNeed::MissedEvents,
+        );
         assert!(self.hash_sample());
     }
 

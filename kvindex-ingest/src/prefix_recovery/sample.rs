@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kvindex_core::internal::SampleNeed;
 use kvindex_core::query::{PromptItem, Tokens};
 use kvindex_core::{EngineBlockHash, Query};
 use parking_lot::Mutex;
@@ -13,6 +14,9 @@ use super::chain::{Chain, ChainSource};
 /// Tokens that may be hashed each second, for all tenants together. Without SHA instructions, that
 /// takes nearly 3 % of a core.
 pub(super) const TOKENS_PER_SECOND: usize = 150_000;
+/// The same rate for models with partial blocks, which need a sample of every prompt. Without SHA
+/// instructions, that takes a fifth of a core.
+pub(super) const PARTIAL_TOKENS_PER_SECOND: usize = 1_000_000;
 /// Burst allowance: unused budget accumulates for this long, so that a burst of queries is sampled.
 const MAX_SAVED: Duration = Duration::from_secs(1);
 /// One part in this many of the budget is not reserved for misses. Otherwise a steady flow of new
@@ -35,6 +39,7 @@ pub struct Sample {
     pub(super) tenant: String,
     pub(super) model: String,
     pub(super) prompt: SampledPrompt,
+    pub(super) need: SampleNeed,
 }
 
 #[derive(Debug)]
@@ -133,14 +138,13 @@ pub(super) struct HashBudget {
 }
 
 impl HashBudget {
-    /// Charges `tokens` if a query may be sampled now. The tenant has one of `shares` equal shares.
-    /// While the budget has a debt, most of it is reserved for misses, which have the most to
-    /// recover.
+    /// Charges `tokens` if a query may be sampled now. While the budget has a debt, most of it is
+    /// reserved for the queries for which `is_urgent` returns true.
     pub(super) fn try_charge(
         &self,
         tokens: usize,
-        shares: usize,
-        is_miss: impl FnOnce() -> bool,
+        rate: HashRate,
+        is_urgent: impl FnOnce() -> bool,
     ) -> bool {
         let now = Instant::now();
         let debt = |paid_off_at: Option<Instant>| {
@@ -152,26 +156,37 @@ impl HashBudget {
         }
         let takes_any_query = present_debt.is_zero() || debt(*self.unreserved_at.lock()).is_zero();
         if takes_any_query {
-            *self.unreserved_at.lock() = Some(after_charge(
-                None,
-                now,
-                tokens * shares * UNRESERVED_DIVISOR,
-            ));
-        } else if !is_miss() {
+            *self.unreserved_at.lock() = Some(now + rate.time_for(tokens * UNRESERVED_DIVISOR));
+        } else if !is_urgent() {
             return false;
         }
-        self.charge(tokens, shares);
+        self.charge(tokens, rate);
         true
     }
 
     /// Charges `tokens`, even if the budget is used up.
-    pub(super) fn charge(&self, tokens: usize, shares: usize) {
+    pub(super) fn charge(&self, tokens: usize, rate: HashRate) {
+        let now = Instant::now();
         let mut paid_off_at = self.paid_off_at.lock();
-        *paid_off_at = Some(after_charge(*paid_off_at, Instant::now(), tokens * shares));
+        let start = paid_off_at.map_or(now, |at| at.max(now));
+        *paid_off_at = Some(start + rate.time_for(tokens));
     }
 }
 
-fn after_charge(paid_off_at: Option<Instant>, now: Instant, tokens: usize) -> Instant {
-    let start = paid_off_at.map_or(now, |at| at.max(now));
-    start + Duration::from_secs_f64(tokens as f64 / TOKENS_PER_SECOND as f64)
+/// The rate at which one tenant may hash the samples of a model.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HashRate {
+    pub(super) need: SampleNeed,
+    /// The number of tenants that divide the budget.
+    pub(super) shares: usize,
+}
+
+impl HashRate {
+    fn time_for(self, tokens: usize) -> Duration {
+        let tokens_per_second = match self.need {
+            SampleNeed::MissedEvents => TOKENS_PER_SECOND,
+            SampleNeed::PartialBlocks => PARTIAL_TOKENS_PER_SECOND,
+        };
+        Duration::from_secs_f64((tokens * self.shares) as f64 / tokens_per_second as f64)
+    }
 }

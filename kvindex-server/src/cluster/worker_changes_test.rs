@@ -90,6 +90,10 @@ fn other_worker() -> WorkerDefinition {
         pod_terminating: true,
         pd_proxy: Some("127.0.0.1:4".into()),
         transfer: written.transfer,
+        reported_cache: serde_json::from_value(
+            json!({"hidden_layers": "mamba", "offload_chunk": 4}),
+        )
+        .unwrap(),
     }
 }
 

@@ -131,7 +131,9 @@ impl Poller {
             .as_deref()
             .cloned()
             .unwrap_or_default();
-        let follows_engine = !worker.from_engine.is_empty() || worker.transfer.reported.is_some();
+        let follows_engine = !worker.from_engine.is_empty()
+            || worker.transfer.reported.is_some()
+            || !worker.reported_cache.is_empty();
         if report.description.is_some() && follows_engine {
             // The poll restarted because the worker was just updated, so wait first. An engine that
             // keeps changing its answer must not flood the log with updates.
@@ -154,6 +156,7 @@ impl Poller {
             report,
             described_at: None,
             is_unsettled: false,
+            had_unknown_chunks: false,
         };
         let mut queue = CallQueue::Healthy;
         loop {
@@ -237,6 +240,8 @@ struct WorkerPoll<'a> {
     /// Whether the last attempt at a description failed, was incomplete, or showed that the
     /// definition must change.
     is_unsettled: bool,
+    /// Whether the worker had a tier with chunks of unknown size at that attempt.
+    had_unknown_chunks: bool,
 }
 
 impl WorkerPoll<'_> {
@@ -307,11 +312,19 @@ impl WorkerPoll<'_> {
             self.poller.without_shared_streams(self.worker.clone()) != self.worker;
         self.described_at.is_none_or(is_outdated)
             || has_other_streams
+            || !self.had_unknown_chunks && self.has_unknown_chunks()
             || self
                 .report
                 .models
                 .as_ref()
                 .is_none_or(|before| before.names != models.names)
+    }
+
+    /// Returns true if the worker has offloaded blocks in chunks of unknown size. vLLM reports the
+    /// size only after its first step, so an earlier description lacks it.
+    fn has_unknown_chunks(&self) -> bool {
+        let index = self.poller.node.index();
+        index.internal().has_unknown_chunks(&self.worker.spec.id)
     }
 
     /// Returns true if the worker has KV transfer settings, and one of its event streams has
@@ -328,6 +341,7 @@ impl WorkerPoll<'_> {
         let asked_at = Instant::now();
         self.described_at = Some(asked_at);
         self.is_unsettled = true;
+        self.had_unknown_chunks = self.has_unknown_chunks();
         let asked = engines.asked(worker, &self.address, turn);
         let mut reported = match engines.describe(worker, asked, TRANSFER_TIME).await {
             Ok(reported) => reported,

@@ -17,7 +17,7 @@ use super::pieces::ImportedPiece;
 use super::publish::{PublishError, Published};
 use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
 use crate::node::pieces::ImportError;
-use kvindex_engines::workers::WorkerDefinition;
+use kvindex_engines::workers::{ReportedCache, WorkerDefinition};
 
 /// A change of a worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -223,7 +223,7 @@ impl Node {
             } => {
                 let mut definition = *definition;
                 if let Some(known) = self.registry.read().get(&definition.spec.id) {
-                    definition.keep_reported_transfer(&known.definition);
+                    definition.keep_reported_settings(&known.definition);
                 }
                 self.apply_register(definition, origin, if_different, at)
             }
@@ -274,11 +274,15 @@ impl Node {
 
     fn apply_register(
         &self,
-        definition: WorkerDefinition,
+        mut definition: WorkerDefinition,
         origin: WorkerOrigin,
         if_different: IfDifferent,
         at: AppliedEntry,
     ) -> ChangeAnswer {
+        if at.version < Version::TWO {
+            // Programs of version 1 skip this field. The poller proposes it again.
+            definition.reported_cache = ReportedCache::default();
+        }
         let id = definition.spec.id.clone();
         let known = self.registry.read().get(&id).cloned();
         let mut since = at.index;
@@ -599,6 +603,22 @@ mod tests {
         assert_eq!(model_after_update(3).as_deref(), Some("m"));
         register(&node, definition("m", "prefill"), 4);
         assert_eq!(model_after_update(5).as_deref(), Some("n"));
+    }
+
+    #[test]
+    fn reported_cache_is_stored_only_from_version_2_on() {
+        let node = Node::new(&Config::defaults(), Metrics::new());
+        let before = Box::new(definition("m", "prefill"));
+        register(&node, (*before).clone(), 1);
+        let digest = node.digest();
+        let mut after = before.clone();
+        after.reported_cache.offload_chunk = Some(4);
+        let change = WorkerChange::Update { before, after };
+        for (index, version, chunk) in [(2, Version(1), None), (3, Version::TWO, Some(4))] {
+            node.apply_change(change.clone(), AppliedEntry { index, version });
+            assert_eq!(node.index().worker(&worker()).unwrap().offload_chunk, chunk);
+            assert_eq!(node.digest() == digest, chunk.is_none());
+        }
     }
 
     #[test]

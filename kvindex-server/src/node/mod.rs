@@ -144,6 +144,10 @@ impl Node {
     pub fn with_clock(config: &Config, metrics: Metrics, clock: fn() -> u64) -> Self {
         let stream_budget = StreamBudget::new(DescriptorBudget::from_config(config).streams);
         metrics.register_module(|registry| stream_budget.register_metrics(registry));
+        let prefix_recovery = Arc::default();
+        metrics.register_module(|registry| {
+            prefix_recovery::register_metrics(&prefix_recovery, registry)
+        });
         Self {
             index: ArcSwap::from_pointee(KvIndex::with_shards(DEFAULT_SHARDS, config.index)),
             index_limits: config.index,
@@ -156,7 +160,7 @@ impl Node {
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             streams: Arc::default(),
-            prefix_recovery: Arc::default(),
+            prefix_recovery,
             hits: HitTracker::default(),
             failed_queries: Default::default(),
             traffic: TrafficTable::default(),
@@ -457,7 +461,7 @@ impl Node {
     }
 
     /// Returns true if an engine of the model has a KV-cache group without full attention, by its
-    /// registration or its events. O(streams).
+    /// registration, its report or its events. O(streams).
     pub(crate) fn is_hybrid_model(&self, tenant: &str, model: &str) -> bool {
         let workers = self.workers_of_model(tenant, model);
         workers
@@ -468,15 +472,13 @@ impl Node {
     /// Like [`Self::is_hybrid_model`], for one worker.
     pub(crate) fn is_hybrid_worker(&self, worker: &WorkerSpec) -> bool {
         let index = self.index();
-        let indexed = index.worker_streams(&worker.id).into_iter();
-        let mut streams = indexed.flat_map(|indexed| indexed.streams);
-        let is_registered = worker
-            .groups
-            .iter()
-            .any(|group| group.kind != GroupKind::Full);
-        is_registered
-            || streams.any(|(rank, ..)| {
-                let stream = StreamId::new(worker.id.clone(), rank);
+        let Some(indexed) = index.worker_streams(&worker.id) else {
+            return false;
+        };
+        let mut groups = indexed.worker.groups.iter();
+        groups.any(|group| group.kind != GroupKind::Full)
+            || indexed.streams.iter().any(|(rank, ..)| {
+                let stream = StreamId::new(worker.id.clone(), *rank);
                 index.internal().has_other_attention(&stream)
             })
     }

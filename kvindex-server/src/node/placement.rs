@@ -86,7 +86,8 @@ impl Node {
             let message = format!(
                 "most blocks on the tier {tier} have no known position in a prompt, and match no query by tokens"
             );
-            let has_missed_events = index.internal().worker_with_missed_events(stream).is_some();
+            let sampled = index.internal().sampled_stream(stream);
+            let has_missed_events = sampled.is_some_and(|sampled| sampled.has_missed_events);
             if tier != Tier::Device {
                 let remedy = if has_missed_events {
                     RESTART_FOR_TIER

@@ -5,12 +5,47 @@ use std::sync::Arc;
 
 use kvindex_core::{Query, WorkerSpec};
 use kvindex_ingest::internal::{HashSettings, PrefixRecovery, SampledChains};
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 
 use super::{Node, in_place};
 
 /// Maximum length of a sample that is hashed inline. That takes about a millisecond, so other tasks
 /// need not move to another thread.
 const MAX_INLINE_TOKENS: usize = 8192;
+
+/// Exports the counts of sampled queries.
+#[derive(Debug)]
+struct SampleMetric(Arc<PrefixRecovery>);
+
+impl EncodeMetric for SampleMetric {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let counters = self.0.counters();
+        for (outcome, counter) in [
+            ("queued", &counters.queued),
+            ("skipped", &counters.skipped),
+            ("hashed", &counters.hashed),
+        ] {
+            let labels = [("outcome", outcome)];
+            let mut series = encoder.encode_family(&labels)?;
+            series.encode_counter::<NoLabelSet, _, u64>(&counter.get(), None)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Counter
+    }
+}
+
+pub(super) fn register_metrics(recovery: &Arc<PrefixRecovery>, registry: &mut Registry) {
+    registry.register(
+        "prefix_samples",
+        "Queries of models with missed events or partial blocks, by outcome: queued as a sample and then hashed, or skipped for lack of budget",
+        SampleMetric(Arc::clone(recovery)),
+    );
+}
 
 impl Node {
     /// Returns the samples of queries, from which ingest must recover prefixes.

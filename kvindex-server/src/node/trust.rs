@@ -53,6 +53,7 @@ pub(crate) fn api_doubt(doubt: Doubt) -> v1::Doubt {
         Doubt::OtherBlockSize => v1::Doubt::OtherBlockSize,
         Doubt::ExternalStore => v1::Doubt::ExternalStore,
         Doubt::AssumedFullAttention => v1::Doubt::AssumedFullAttention,
+        Doubt::HiddenStates => v1::Doubt::HiddenStates,
         _ => v1::Doubt::Unspecified,
     }
 }

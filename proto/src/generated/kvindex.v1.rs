@@ -386,7 +386,8 @@ pub struct WorkerMatch {
     /// tier seems to move several blocks at once: too short), `other_block_size` (the query's hashes cover another number
     /// of tokens than the engine's blocks: too short), `external_store` (a store that announces no removals may have
     /// dropped the blocks: too long), `assumed_full_attention` (missed blocks were recovered, and the events do not show
-    /// whether the model has only a sliding window: too long).
+    /// whether the model has only a sliding window: too long), `hidden_states` (SGLang does not announce the windows or
+    /// states of a hybrid model: too long).
     #[prost(enumeration = "Doubt", repeated, tag = "17")]
     #[cfg_attr(
         feature = "server",
@@ -660,6 +661,7 @@ pub enum Doubt {
     OtherBlockSize = 7,
     ExternalStore = 8,
     AssumedFullAttention = 9,
+    HiddenStates = 10,
 }
 impl Doubt {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -678,6 +680,7 @@ impl Doubt {
             Self::OtherBlockSize => "DOUBT_OTHER_BLOCK_SIZE",
             Self::ExternalStore => "DOUBT_EXTERNAL_STORE",
             Self::AssumedFullAttention => "DOUBT_ASSUMED_FULL_ATTENTION",
+            Self::HiddenStates => "DOUBT_HIDDEN_STATES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -693,6 +696,7 @@ impl Doubt {
             "DOUBT_OTHER_BLOCK_SIZE" => Some(Self::OtherBlockSize),
             "DOUBT_EXTERNAL_STORE" => Some(Self::ExternalStore),
             "DOUBT_ASSUMED_FULL_ATTENTION" => Some(Self::AssumedFullAttention),
+            "DOUBT_HIDDEN_STATES" => Some(Self::HiddenStates),
             _ => None,
         }
     }
@@ -2277,7 +2281,7 @@ pub struct Worker {
         schema(value_type = HiddenIdentity, default = "")
     )]
     pub hidden_identity: i32,
-    /// Number of blocks that an offload tier moves as one unit; 0 if learned from the events.
+    /// Number of blocks that an offload tier moves as one unit; 0 if learned from the engine.
     #[prost(uint32, tag = "33")]
     pub offload_chunk: u32,
     /// Whether the engine serves HTTPS at its address.
@@ -4882,8 +4886,8 @@ pub struct RegisterRequest {
     /// How the engine is configured to hash blocks. Checked against its first events; see `WorkerStream.hash_check`.
     #[prost(message, optional, tag = "20")]
     pub hash_profile: ::core::option::Option<HashProfile>,
-    /// KV-cache groups of a hybrid model, for engines that do not announce the kind of their groups (vLLM 0.20 and 0.21).
-    /// Empty means: learned from the events.
+    /// KV-cache groups of a hybrid model, for engines that do not announce the kind of their groups: vLLM 0.20 and 0.21,
+    /// and SGLang without an address. Empty means: learned from the engine.
     #[prost(message, repeated, tag = "30")]
     pub groups: ::prost::alloc::vec::Vec<KvCacheGroup>,
     /// What the engine has cleared when it sends a `cleared` event: `device`, `device_and_host` (default) or
@@ -4904,7 +4908,7 @@ pub struct RegisterRequest {
         schema(value_type = HiddenIdentity, default = "")
     )]
     pub hidden_identity: i32,
-    /// Number of blocks that an offload tier moves and uses as one unit; 0 means: learned from the events.
+    /// Number of blocks that an offload tier moves and uses as one unit; 0 means: learned from the engine.
     #[prost(uint32, tag = "33")]
     pub offload_chunk: u32,
     /// The KV connector of a prefill or decode engine: `nixl`, `mooncake`, `offloading`, `sglang`, `shared_store` or

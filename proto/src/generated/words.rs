@@ -1,6 +1,6 @@
 words!(Consistency, ["", "local", "lease", "linearizable"]);
 words!(TrustState, ["", "live", "suspect", "partial", "pending"]);
-words!(Doubt, ["", "hidden_identity", "repeated_reports", "unknown_groups", "unplaced_blocks", "silent_clear", "guessed_chunk", "other_block_size", "external_store", "assumed_full_attention"]);
+words!(Doubt, ["", "hidden_identity", "repeated_reports", "unknown_groups", "unplaced_blocks", "silent_clear", "guessed_chunk", "other_block_size", "external_store", "assumed_full_attention", "hidden_states"]);
 words!(NoMatchReason, ["", "unknown_model", "filtered_out", "short_prompt", "unknown_adapter", "other_block_size"]);
 words!(PoolState, ["", "live", "unproven", "unknown"]);
 words!(EndReason, ["", "complete", "never_stored", "removed", "evicted", "cleared", "lost_in_gap", "other_namespace", "generation_changed", "group_lacks", "no_events", "before_journal"]);

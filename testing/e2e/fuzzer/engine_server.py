@@ -1,5 +1,6 @@
 """Serves an engine's recorded HTTP responses on loopback, so that a node learns the engine's settings by itself."""
 
+import contextlib
 import threading
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -26,6 +27,11 @@ class EngineServer(ThreadingHTTPServer):
 
 class Handler(BaseHTTPRequestHandler):
     server: EngineServer
+
+    def handle(self) -> None:
+        # A node hangs up when its worker changes or is removed.
+        with contextlib.suppress(ConnectionError):
+            super().handle()
 
     def do_GET(self) -> None:
         text = self.server.routes.get(self.path.partition("?")[0])

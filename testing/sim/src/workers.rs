@@ -7,7 +7,9 @@ use kvindex_core::internal::replication::worker_shard;
 use kvindex_core::replication::ShardId;
 use kvindex_core::{StreamId, WorkerId, WorkerSpec};
 use kvindex_engines::EngineDescription;
-use kvindex_engines::workers::{RankRouting, StreamSource, TransferFacts, WorkerDefinition};
+use kvindex_engines::workers::{
+    RankRouting, ReportedCache, StreamSource, TransferFacts, WorkerDefinition,
+};
 use kvindex_server::node::{EngineReport, Node};
 use std::collections::BTreeMap;
 
@@ -86,6 +88,7 @@ fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
         pd_proxy: None,
         unseen_ranks: Vec::new(),
         transfer: TransferFacts::default(),
+        reported_cache: ReportedCache::default(),
         rank_routing: RankRouting::default(),
     }
 }

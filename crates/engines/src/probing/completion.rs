@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use crate::client::EngineAddress;
 use crate::probing::describe::EngineDescription;
 use crate::probing::event_sources::{EventSocket, EventSource};
-use crate::probing::transfer_report::TransferReport;
+use crate::probing::transfer_report::{ReportGap, TransferReport};
 use crate::workers::{
     EngineField, FieldError, RankRouting, RawStream, TransferSettings, WorkerDefinition, sources,
 };
@@ -95,6 +95,10 @@ impl WorkerDefinition {
             };
         }
         completed.take_transfer_report(&reported.transfer);
+        // A failed scrape says nothing about the cache.
+        if reported.transfer.gap != Some(ReportGap::Metrics) {
+            completed.reported_cache = reported.cache;
+        }
         completed.check_hash_profile()?;
         Ok(completed)
     }

@@ -6,11 +6,12 @@
 use bytes::Bytes;
 use http::StatusCode;
 use kvindex_core::EngineKind;
-use kvindex_core::engine::UnsupportedEngine;
+use kvindex_core::engine::{GroupKind, UnsupportedEngine};
 use kvindex_core::internal::EngineRole;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -20,11 +21,11 @@ use crate::client::answers::{is_missing_route, is_name, is_transient_failure};
 use crate::client::{EngineAddress, EngineCall, EngineError};
 use crate::probing::event_sources::{self, EventSource, EventSummary, PublisherConfig};
 use crate::probing::load::ScrapedLoad;
-use crate::probing::metrics::{CacheConfig, EngineMetrics};
+use crate::probing::metrics::{CacheConfig, EngineMetrics, offload_chunk};
 use crate::probing::reader::{AskedEngine, EngineReader, MeteredCalls, on_reader_thread};
 use crate::probing::transfer_report::{ReportGap, SglangTransferInfo, TransferReport};
 use crate::requests::models::ServedModels;
-use crate::workers::KvProperty;
+use crate::workers::{KvProperty, ReportedCache};
 
 /// Timeout for fetching an engine's model list or its full description. It fits into the deadline
 /// of a `Register` call.
@@ -57,6 +58,8 @@ pub struct EngineDescription {
     pub block_size: Option<u32>,
     /// Capacity of one rank's device cache in tokens.
     pub cache_tokens: Option<u64>,
+    /// Properties of the cache that events do not show.
+    pub cache: ReportedCache,
     /// The role of a prefill or a decode engine. Only SGLang reports it.
     pub role: Option<EngineRole>,
     /// Whether prefix caching is on.
@@ -488,6 +491,12 @@ struct ServerInfo {
     disable_radix_cache: Option<bool>,
     enable_metrics: Option<bool>,
     enable_cache_report: Option<bool>,
+    /// This field and the next accept any type, so that an unexpected value hides no other field.
+    #[serde(default)]
+    uses_mamba_radix_cache: Value,
+    /// The state of each rank's scheduler.
+    #[serde(default)]
+    internal_states: Value,
     #[serde(flatten)]
     transfer: SglangTransferInfo,
 }
@@ -497,6 +506,16 @@ impl ServerInfo {
     /// mode, but without these fields.
     fn is_sglang(&self) -> bool {
         self.page_size.is_some() || self.dp_size.is_some() || self.kv_events.is_some()
+    }
+
+    /// Returns the kind of a hybrid model's layers without full attention. Only a model with a
+    /// sliding window has a pool of its own for them.
+    fn hidden_layers(&self) -> Option<GroupKind> {
+        if self.uses_mamba_radix_cache == true {
+            return Some(GroupKind::Mamba);
+        }
+        let window_tokens = &self.internal_states[0]["memory_usage"]["token_capacity_swa"];
+        (window_tokens.as_u64() > Some(0)).then_some(GroupKind::SlidingWindow)
     }
 }
 
@@ -509,6 +528,7 @@ impl EngineDescription {
             .unwrap_or(1);
         self.ranks = checked_ranks(0..ranks);
         self.kind = Some(EngineKind::Sglang);
+        self.cache.hidden_layers = info.hidden_layers();
         self.events = event_sources::parse_sglang(info.kv_events_config.as_deref(), summary, ranks);
         self.block_size = summary
             .and_then(|summary| summary.block_size)
@@ -562,6 +582,7 @@ impl EngineDescription {
         self.block_size = cache.block_size;
         self.cache_tokens = cache.tokens;
         self.caches_prefixes = cache.caches_prefixes;
+        self.cache.offload_chunk = offload_chunk(page);
         self.transfer.read_metrics(page);
     }
 }

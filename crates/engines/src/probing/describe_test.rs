@@ -269,3 +269,42 @@ async fn only_a_failed_scrape_keeps_the_earlier_metrics() {
         assert_eq!(description.ranks == earlier.ranks, is_kept, "{status}");
     }
 }
+
+#[tokio::test]
+async fn sglang_shows_whether_its_model_is_hybrid() {
+    let states = |tokens: Value| json!([{"memory_usage": {"token_capacity_swa": tokens}}]);
+    for (is_mamba, states, expected) in [
+        (json!(false), states(Value::Null), None),
+        (json!(true), states(Value::Null), Some(GroupKind::Mamba)),
+        (
+            json!(false),
+            states(json!(4096)),
+            Some(GroupKind::SlidingWindow),
+        ),
+        (json!("unknown"), json!("unknown"), None),
+    ] {
+        let info =
+            json!({"page_size": 64, "uses_mamba_radix_cache": is_mamba, "internal_states": states});
+        let routes = json!({"/v1/models": models("sglang"), "/server_info": info});
+        let description = described(routes).await.unwrap();
+        assert_eq!(description.cache.hidden_layers, expected, "{info}");
+        assert_eq!(description.block_size, Some(64));
+    }
+}
+
+#[tokio::test]
+async fn vllm_shows_the_chunk_of_its_host_tier() {
+    let tier = |blocks: &str| {
+        format!("vllm:kv_offload_config_info{{cpu_blocks_per_chunk=\"{blocks}\"}} 1.0\n")
+    };
+    for (page, expected) in [
+        (String::new(), None),
+        (tier("") + &tier("4"), Some(4)),
+        (tier("0"), None),
+        (tier("1000000"), None),
+    ] {
+        let routes = json!({"/v1/models": models("vllm"), "/metrics": page});
+        let description = described(routes).await.unwrap();
+        assert_eq!(description.cache.offload_chunk, expected, "{page}");
+    }
+}

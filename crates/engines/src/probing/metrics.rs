@@ -15,6 +15,7 @@ use crate::client::EngineError;
 use crate::client::meter::ReadMeter;
 use crate::probing::load::{RankLoad, ScrapedLoad};
 use crate::probing::pull_counters::PullCounters;
+use crate::workers::MAX_OFFLOAD_CHUNK;
 
 const WAITING: [&str; 6] = [
     "vllm:num_requests_waiting",
@@ -367,6 +368,13 @@ impl CacheConfig {
                 .map(|word| word != "False"),
         }
     }
+}
+
+/// Returns the blocks per chunk of vLLM's offload tiers. Only the host tier's series has a value.
+pub(crate) fn offload_chunk(page: &str) -> Option<u32> {
+    let mut tiers = metric_samples(page).filter(|sample| sample.name == TIER_SERIES);
+    let blocks = tiers.find_map(|tier| tier.label("cpu_blocks_per_chunk")?.parse().ok());
+    blocks.filter(|blocks| (1..=MAX_OFFLOAD_CHUNK).contains(blocks))
 }
 
 /// Sums the counters of prompt tokens over all their series, which is valid because both engines

@@ -14,6 +14,7 @@ mod pairing;
 mod pairs;
 mod pull_key;
 mod ranks;
+mod reported_cache;
 mod shared_endpoints;
 pub(crate) mod sources;
 mod transfer;
@@ -39,6 +40,7 @@ pub use pairing::{PairConflict, PairMember, PairProfile, Pairing};
 pub use pairs::{AllowedPairs, CheckedWorker, PairCheck, PairFault};
 pub use pull_key::{NoPulls, PullKey};
 pub use ranks::{RankRouting, UnseenRank};
+pub use reported_cache::ReportedCache;
 pub use shared_endpoints::EndpointUsers;
 pub use transfer::{
     DEFAULT_BOOTSTRAP_PORT, PeerAddress, RankEngineId, TransferFacts, TransferSettings,
@@ -177,6 +179,9 @@ pub struct WorkerDefinition {
     /// other engines, and the identity of its weights and its KV format.
     #[serde(default, skip_serializing_if = "TransferFacts::is_empty")]
     pub transfer: TransferFacts,
+    /// What the engine has reported about its cache.
+    #[serde(default, skip_serializing_if = "ReportedCache::is_empty")]
+    pub reported_cache: ReportedCache,
 }
 
 /// Event source of one data-parallel rank.
@@ -257,6 +262,7 @@ impl RawWorker {
             pod_terminating: false,
             pd_proxy: None,
             transfer,
+            reported_cache: ReportedCache::default(),
         };
         if !definition.needs_engine() {
             definition.check_hash_profile()?;
@@ -440,7 +446,7 @@ fn non_empty(text: Option<String>) -> Option<String> {
 
 /// Maximum size in blocks of the chunks in which an engine offloads KV. vLLM uses a few blocks; the
 /// limit only rejects obvious mistakes.
-const MAX_OFFLOAD_CHUNK: u32 = 4096;
+pub(crate) const MAX_OFFLOAD_CHUNK: u32 = 4096;
 
 fn offload_chunk(blocks: u32) -> Result<Option<u32>, FieldError> {
     if blocks > MAX_OFFLOAD_CHUNK {

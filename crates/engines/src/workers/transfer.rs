@@ -84,7 +84,7 @@ pub struct TransferFacts {
     /// pod.
     pub stated: Option<Box<TransferSettings>>,
     /// The settings that the engine reported. A registration never changes them; see
-    /// [`WorkerDefinition::keep_reported_transfer`].
+    /// [`WorkerDefinition::keep_reported_settings`].
     pub reported: Option<Box<TransferSettings>>,
     /// The command line of the engine's pod.
     pub from_pod: Option<Box<TransferSettings>>,
@@ -338,21 +338,23 @@ impl WorkerDefinition {
         self.transfer.reported.as_ref()?.host_tier_tokens
     }
 
-    /// Copies the engine-reported transfer settings from the `registered` worker, if both have the
-    /// same address.
+    /// Copies the engine-reported transfer and cache settings from the `registered` worker, if both
+    /// have the same address.
     ///
     /// Only the node that leads the worker's shard writes these settings, when it polls the engine.
     /// Without this copy, a repeated registration would differ from the registered worker, or
     /// restore older settings.
-    pub fn keep_reported_transfer(&mut self, registered: &Self) {
+    pub fn keep_reported_settings(&mut self, registered: &Self) {
         if registered.spec.address == self.spec.address {
             self.transfer
                 .reported
                 .clone_from(&registered.transfer.reported);
+            self.reported_cache = registered.reported_cache;
         }
     }
 
-    /// Returns the worker's spec as it is stored in the index.
+    /// Returns the worker's spec as it is stored in the index, completed by what the engine has
+    /// reported about its cache.
     ///
     /// The operator's name for the shared store is replaced by a digest of that name and of all
     /// known properties of the weights and the KV format. So engines with different weights or
@@ -361,7 +363,9 @@ impl WorkerDefinition {
     pub fn indexed_spec(&self) -> WorkerSpec {
         let digest = |name| format!("{:016x}", pull_key::identity_digest(self, [name]));
         let shared_store = self.transfer.shared_store().map(digest);
-        self.spec.clone().with_shared_store(shared_store)
+        let mut spec = self.spec.clone().with_shared_store(shared_store);
+        self.reported_cache.complete(&mut spec);
+        spec
     }
 
     /// Returns the key under which this worker's engine may pull from other engines, and they from

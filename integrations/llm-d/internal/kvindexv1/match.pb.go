@@ -146,21 +146,23 @@ const (
 	Doubt_DOUBT_OTHER_BLOCK_SIZE       Doubt = 7
 	Doubt_DOUBT_EXTERNAL_STORE         Doubt = 8
 	Doubt_DOUBT_ASSUMED_FULL_ATTENTION Doubt = 9
+	Doubt_DOUBT_HIDDEN_STATES          Doubt = 10
 )
 
 // Enum value maps for Doubt.
 var (
 	Doubt_name = map[int32]string{
-		0: "DOUBT_UNSPECIFIED",
-		1: "DOUBT_HIDDEN_IDENTITY",
-		2: "DOUBT_REPEATED_REPORTS",
-		3: "DOUBT_UNKNOWN_GROUPS",
-		4: "DOUBT_UNPLACED_BLOCKS",
-		5: "DOUBT_SILENT_CLEAR",
-		6: "DOUBT_GUESSED_CHUNK",
-		7: "DOUBT_OTHER_BLOCK_SIZE",
-		8: "DOUBT_EXTERNAL_STORE",
-		9: "DOUBT_ASSUMED_FULL_ATTENTION",
+		0:  "DOUBT_UNSPECIFIED",
+		1:  "DOUBT_HIDDEN_IDENTITY",
+		2:  "DOUBT_REPEATED_REPORTS",
+		3:  "DOUBT_UNKNOWN_GROUPS",
+		4:  "DOUBT_UNPLACED_BLOCKS",
+		5:  "DOUBT_SILENT_CLEAR",
+		6:  "DOUBT_GUESSED_CHUNK",
+		7:  "DOUBT_OTHER_BLOCK_SIZE",
+		8:  "DOUBT_EXTERNAL_STORE",
+		9:  "DOUBT_ASSUMED_FULL_ATTENTION",
+		10: "DOUBT_HIDDEN_STATES",
 	}
 	Doubt_value = map[string]int32{
 		"DOUBT_UNSPECIFIED":            0,
@@ -173,6 +175,7 @@ var (
 		"DOUBT_OTHER_BLOCK_SIZE":       7,
 		"DOUBT_EXTERNAL_STORE":         8,
 		"DOUBT_ASSUMED_FULL_ATTENTION": 9,
+		"DOUBT_HIDDEN_STATES":          10,
 	}
 )
 
@@ -1221,7 +1224,8 @@ type WorkerMatch struct {
 	// tier seems to move several blocks at once: too short), `other_block_size` (the query's hashes cover another number
 	// of tokens than the engine's blocks: too short), `external_store` (a store that announces no removals may have
 	// dropped the blocks: too long), `assumed_full_attention` (missed blocks were recovered, and the events do not show
-	// whether the model has only a sliding window: too long).
+	// whether the model has only a sliding window: too long), `hidden_states` (SGLang does not announce the windows or
+	// states of a hybrid model: too long).
 	Doubts []Doubt `protobuf:"varint,17,rep,packed,name=doubts,proto3,enum=kvindex.v1.Doubt" json:"doubts,omitempty"`
 	// Tokens that the worker has itself or can load from the pool. The pool's answer replaces the blocks that the worker
 	// announced on tier `external`. Absent without such an answer, or if the worker does not use the pool. With the
@@ -2173,7 +2177,7 @@ const file_kvindex_v1_match_proto_rawDesc = "" +
 	"\x10TRUST_STATE_LIVE\x10\x01\x12\x17\n" +
 	"\x13TRUST_STATE_SUSPECT\x10\x02\x12\x17\n" +
 	"\x13TRUST_STATE_PARTIAL\x10\x03\x12\x17\n" +
-	"\x13TRUST_STATE_PENDING\x10\x04*\x93\x02\n" +
+	"\x13TRUST_STATE_PENDING\x10\x04*\xac\x02\n" +
 	"\x05Doubt\x12\x15\n" +
 	"\x11DOUBT_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DOUBT_HIDDEN_IDENTITY\x10\x01\x12\x1a\n" +
@@ -2184,7 +2188,9 @@ const file_kvindex_v1_match_proto_rawDesc = "" +
 	"\x13DOUBT_GUESSED_CHUNK\x10\x06\x12\x1a\n" +
 	"\x16DOUBT_OTHER_BLOCK_SIZE\x10\a\x12\x18\n" +
 	"\x14DOUBT_EXTERNAL_STORE\x10\b\x12 \n" +
-	"\x1cDOUBT_ASSUMED_FULL_ATTENTION\x10\t*\xe2\x01\n" +
+	"\x1cDOUBT_ASSUMED_FULL_ATTENTION\x10\t\x12\x17\n" +
+	"\x13DOUBT_HIDDEN_STATES\x10\n" +
+	"*\xe2\x01\n" +
 	"\rNoMatchReason\x12\x1f\n" +
 	"\x1bNO_MATCH_REASON_UNSPECIFIED\x10\x00\x12!\n" +
 	"\x1dNO_MATCH_REASON_UNKNOWN_MODEL\x10\x01\x12 \n" +

@@ -42,6 +42,7 @@ impl ReportedDoubt {
             v1::Doubt::OtherBlockSize => Some(Doubt::OtherBlockSize),
             v1::Doubt::ExternalStore => Some(Doubt::ExternalStore),
             v1::Doubt::AssumedFullAttention => Some(Doubt::AssumedFullAttention),
+            v1::Doubt::HiddenStates => Some(Doubt::HiddenStates),
         }
     }
 }

@@ -2,11 +2,13 @@
 //! events may list blocks without their positions. To *place* a block is to assign it a position in
 //! the prefix tree.
 
-use super::applier::Applier;
-use crate::command::StoredChain;
+use super::applier::{Applier, STEP_BUDGET};
+use crate::command::{LocatedBlock, StoredChain};
 use crate::containers::Map;
 use crate::engine::GroupKind;
 use crate::hash::SequenceHash;
+use crate::ids::Tier;
+use crate::index::namespaces::NamespaceKey;
 use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 
@@ -81,6 +83,56 @@ pub(super) fn place(
             applier.place_like_sibling(owner, *block, at);
         }
     }
+}
+
+/// Places a partial block that the device holds at the end of its path. The path begins inside the
+/// prompt, so its first run has no parent.
+pub(super) fn place_located(applier: &mut Applier<'_>, located: &LocatedBlock) {
+    let stream = &applier.index.workers[applier.origin.stream_number];
+    let blocks = &mut applier.index.blocks;
+    let Some(owner) = stream.find_owner(&Tier::Device, located.group) else {
+        return;
+    };
+    let owner = owner.number;
+    let held = blocks.owner(owner);
+    let is_waiting = held.hashes.is_unplaced(located.block) && !held.is_unconfirmed(located.block);
+    let is_valid = located.block_size > 0 && (1..=STEP_BUDGET).contains(&located.path.len());
+    if !is_waiting || !is_valid {
+        return;
+    }
+    let key = NamespaceKey {
+        tenant: &stream.spec.tenant,
+        model: &stream.spec.model,
+        lora: located.lora.as_deref(),
+    };
+    let namespaces = blocks.namespaces_mut();
+    let Some(namespace) = namespaces.get_or_insert(
+        stream.worker_serial,
+        key,
+        located.block_size,
+        located.scheme,
+    ) else {
+        applier.stream_mut().is_coupled = true;
+        return;
+    };
+    let mut last = None;
+    let mut touched = Vec::new();
+    let mut rest = &located.path[..];
+    while !rest.is_empty() {
+        let range = blocks.extend_chain(namespace, last, rest).range;
+        touched.push(range.start.run);
+        last = Some(range.last());
+        rest = &rest[range.len..];
+    }
+    *applier.work_done += located.path.len();
+    if let Some(at) = last {
+        applier.place(owner, located.block, at);
+        applier.outcome().joined += 1;
+    }
+    for run in touched {
+        applier.index.blocks.trim(run);
+    }
+    applier.queue_waiting(owner, vec![located.block]);
 }
 
 /// Returns the index of each block's last hash on the chain, if known. A hybrid model's event may

@@ -68,7 +68,9 @@ pub(super) fn has_unusable_layout(applier: &Applier<'_>) -> bool {
 fn may_have_partial_blocks(stream: &Stream) -> bool {
     let has = |required| {
         let groups = &stream.groups;
-        groups.any(&stream.spec.groups, |shape| shape.required == required)
+        groups.any(stream.spec.matched_groups(), |shape| {
+            shape.required == required
+        })
     };
     has(Required::State) && has(Required::All)
 }

@@ -114,13 +114,17 @@ impl Applier<'_> {
 
     /// Places a block at the position where another owner of the stream holds it. Also records
     /// whether the owner now holds two adjacent blocks, which proves that its engine hashes
-    /// identify single blocks rather than chunks.
+    /// identify single blocks rather than chunks. Does nothing for a unit that lacks a
+    /// [part](super::parts).
     pub(super) fn place_like_sibling(
         &mut self,
         owner_number: OwnerNumber,
         block: EngineBlockHash,
         at: Position,
     ) {
+        if !self.index.blocks.holds_parts(owner_number, block) {
+            return;
+        }
         self.place(owner_number, block, at);
         let stream = self.stream();
         let blocks = &self.index.blocks;
@@ -235,6 +239,17 @@ impl Applier<'_> {
         else {
             return;
         };
+        self.unplace(owner_number, engine_hash, old);
+        self.place_like_sibling(owner_number, engine_hash, at);
+    }
+
+    /// Takes a held block from its position `old`.
+    pub(super) fn unplace(
+        &mut self,
+        owner_number: OwnerNumber,
+        engine_hash: EngineBlockHash,
+        old: Position,
+    ) {
         let blocks = &mut self.index.blocks;
         let namespace = blocks.namespace_at(old);
         let block = blocks.tree().hash_at(old);
@@ -255,7 +270,6 @@ impl Applier<'_> {
                 block,
             });
         }
-        self.place_like_sibling(owner_number, engine_hash, at);
     }
 
     /// Places held blocks as a chain, each below the previous one, and returns the newly placed
@@ -375,7 +389,10 @@ impl Applier<'_> {
             // nor can the blocks below it. But in a hybrid model, groups and tiers with different
             // block sizes have different namespaces, so place the block itself in that other
             // namespace.
-            if let Some(at) = anywhere.filter(|_| is_unplaced && self.stream().is_hybrid()) {
+            if let Some(at) = anywhere
+                && is_unplaced
+                && self.stream().groups.is_hybrid(&self.stream().spec.groups)
+            {
                 self.place_like_sibling(owner, block, at);
             }
             if !is_parent_elsewhere && anywhere.is_none() {

@@ -1,7 +1,11 @@
 //! Checks the invariants of [`Blocks`] by recomputing all incrementally maintained state.
 //! O(entries).
 
-use super::{Blocks, OwnerBlocks, copies_term, orphan_term, unconfirmed_term, unplaced_term};
+use super::parts::Parts;
+use super::{
+    Blocks, OwnerBlocks, UNEVEN_TERM, copies_term, orphan_term, parts_term, unconfirmed_term,
+    unplaced_term,
+};
 use crate::containers::Map;
 use crate::index::checksum::RunningSum;
 use crate::index::namespaces::increment;
@@ -63,6 +67,14 @@ impl Blocks {
                 "{owner_number:?} has an unconfirmed block that it does not hold"
             )));
         }
+        let is_valid = |parts: &Parts| {
+            parts.is_consistent() && parts.iter().all(|(unit, _)| self.holds(owner_number, unit))
+        };
+        if !owner.parts().is_none_or(is_valid) {
+            return Err(BrokenInvariant(format!(
+                "{owner_number:?} has parts in an inconsistent state"
+            )));
+        }
         let mut uses = Map::default();
         let run_namespaces = self
             .tree
@@ -86,10 +98,14 @@ impl Blocks {
 
     fn computed_digest(&self, owner_number: OwnerNumber, owner: &OwnerBlocks) -> RunningSum {
         let ranges = self.ranges(owner_number, |_| true);
+        let units = owner.parts().into_iter().flat_map(Parts::iter);
+        let is_uneven = owner.parts().is_some_and(Parts::is_uneven);
         ranges
             .map(|(start, blocks)| self.range_term(start, blocks.iter().copied()))
             .chain(owner.hashes.unplaced().map(unplaced_term))
             .chain(owner.unconfirmed().map(unconfirmed_term))
+            .chain(units.map(|(unit, parts)| parts_term(unit, parts)))
+            .chain(is_uneven.then_some(UNEVEN_TERM))
             .chain(
                 owner
                     .hashes

@@ -168,6 +168,10 @@ fn check_owner(
     if !owner.unconfirmed.iter().all(is_held) {
         return Err("an owner has an unconfirmed block that it does not hold");
     }
+    let mut units = owner.parts.iter().flat_map(|parts| &parts.units);
+    if !units.all(|record| is_held(&record.unit)) {
+        return Err("an owner has the parts of a block that it does not hold");
+    }
     owner.hashes.sort_unstable();
     let waits = |(_, block, namespace_number, _): &(_, EngineBlockHash, u32, _)| {
         owner.hashes.binary_search(block).is_ok() && (*namespace_number as usize) < namespace_count

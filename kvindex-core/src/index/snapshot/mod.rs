@@ -181,7 +181,7 @@ impl Snapshot {
     /// version rises.
     fn encode(&self) -> Vec<u8> {
         let mut streams = self.workers.iter().flat_map(|worker| &worker.streams);
-        let needs_version_2 = streams.any(|stream| stream.gap.is_some());
+        let needs_version_2 = streams.any(StreamRecord::needs_version_2);
         ENVELOPE.encode(if needs_version_2 { 2 } else { 1 }, self)
     }
 

@@ -2,11 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::engine::GroupKind;
 use crate::hash::{EngineBlockHash, LocalBlockHash};
 use crate::ids::{BatchSeq, DpRank, Generation, Group, Registration, StreamId, Tier, WorkerId};
 use crate::index::Index;
-use crate::index::blocks::OwnerBlocks;
 use crate::index::blocks::orphans::Orphan;
+use crate::index::blocks::parts::Parts;
+use crate::index::blocks::{Blocks, OwnerBlocks};
 use crate::index::workers::groups::Groups;
 use crate::index::workers::report_mode::ReportModeDetector;
 use crate::index::workers::stream::{Coverage, Owner, Stream, StreamStamp};
@@ -71,9 +73,62 @@ pub(crate) struct OwnerRecord {
     pub(crate) unconfirmed: Vec<EngineBlockHash>,
     pub(crate) block_size: u32,
     pub(crate) has_neighbours: bool,
+    /// Only the rules of version 2 set this. A record without it has the layout of version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) parts: Option<PartsRecord>,
+}
+
+/// The [`Parts`] of an owner.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PartsRecord {
+    is_uneven: bool,
+    /// Ordered by unit.
+    pub(super) units: Vec<UnitRecord>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct UnitRecord {
+    pub(super) unit: EngineBlockHash,
+    #[serde(with = "crate::columns")]
+    parts: Vec<EngineBlockHash>,
+}
+
+impl PartsRecord {
+    /// Returns `None` if there is nothing to record.
+    fn from_parts(parts: &Parts) -> Option<Self> {
+        if parts.is_empty() && !parts.is_uneven() {
+            return None;
+        }
+        let record = |(unit, parts): (_, &[_])| UnitRecord {
+            unit,
+            parts: parts.to_vec(),
+        };
+        let mut units: Vec<_> = parts.iter().map(record).collect();
+        units.sort_unstable_by_key(|record| record.unit);
+        Some(Self {
+            is_uneven: parts.is_uneven(),
+            units,
+        })
+    }
+
+    fn restore(&self, blocks: &mut Blocks, owner_number: OwnerNumber) {
+        for record in &self.units {
+            blocks.add_parts(owner_number, record.unit, &record.parts);
+        }
+        if self.is_uneven {
+            blocks.mark_uneven(owner_number);
+        }
+    }
 }
 
 impl StreamRecord {
+    /// Returns true if programs of version 1 cannot read the record.
+    pub(super) fn needs_version_2(&self) -> bool {
+        self.gap.is_some()
+            || self.groups.has_kind(GroupKind::ChunkedLocal)
+            || self.owners.iter().any(|owner| owner.parts.is_some())
+    }
+
     /// Creates the record of a stream, with these records of its owners.
     pub(crate) fn from_stream(stream: &Stream, owners: Vec<OwnerRecord>) -> Self {
         Self {
@@ -180,6 +235,7 @@ impl OwnerRecord {
             copies,
             orphans,
             unconfirmed,
+            parts: held.parts().and_then(PartsRecord::from_parts),
         }
     }
 
@@ -204,6 +260,9 @@ impl OwnerRecord {
         }
         for block in &self.unconfirmed {
             blocks.mark_unconfirmed(owner_number, *block);
+        }
+        if let Some(parts) = &self.parts {
+            parts.restore(blocks, owner_number);
         }
         for (block, copies) in &self.copies {
             blocks.add_copies(owner_number, *block, copies - 1);

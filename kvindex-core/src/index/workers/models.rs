@@ -57,6 +57,7 @@ pub(crate) struct Model {
     by_block_size: SmallVec<[(u32, OwnerSet); 1]>,
     by_store: BTreeMap<String, OwnerSet>,
     with_missed_events: OwnerSet,
+    with_partial_blocks: OwnerSet,
 }
 
 /// Models by tenant and name.
@@ -122,6 +123,8 @@ impl Model {
             && (word.whole_chunks & bits != 0) == (rule == MatchRule::WholeChunks)
             && word.by_layout | word.whole_chunks == with_layout
             && self.with_missed_events.intersects(stream.number.word()) == stream.needs_recovery()
+            && self.with_partial_blocks.intersects(stream.number.word())
+                == stream.partial_unit().is_some()
             && (!rule.has_layout() || self.layouts.is_current(&own_layout()))
     }
 
@@ -139,6 +142,11 @@ impl Model {
     /// Returns the streams that have missed events.
     pub(crate) fn with_missed_events(&self) -> &OwnerSet {
         &self.with_missed_events
+    }
+
+    /// Returns the streams whose hits can end inside a full-attention block.
+    pub(crate) fn with_partial_blocks(&self) -> &OwnerSet {
+        &self.with_partial_blocks
     }
 
     /// Returns the streams whose blocks have this many tokens.
@@ -176,10 +184,15 @@ impl Model {
         if !selection.rule.has_layout() {
             self.layouts.remove(stream_number.word());
         }
-        if selection.missed_events {
-            self.with_missed_events.insert(stream_number.word());
-        } else {
-            self.with_missed_events.remove(stream_number.word());
+        for (streams, is_member) in [
+            (&mut self.with_missed_events, selection.missed_events),
+            (&mut self.with_partial_blocks, selection.partial_blocks),
+        ] {
+            if is_member {
+                streams.insert(stream_number.word());
+            } else {
+                streams.remove(stream_number.word());
+            }
         }
         self.by_block_size
             .retain(|(_, streams)| !(streams.remove(stream_number.word()) && streams.is_empty()));
@@ -213,6 +226,7 @@ impl Model {
             + vec_bytes::<ModelWord>(self.words.capacity())
             + self.layouts.heap_bytes()
             + self.with_missed_events.heap_bytes()
+            + self.with_partial_blocks.heap_bytes()
             + allocated(self.by_attribute.allocation_size())
             + attributes.sum::<usize>()
     }
@@ -338,12 +352,14 @@ impl Models {
         self.0.get(tenant)?.get(model)
     }
 
-    /// Returns the tenants that have a stream with missed events. O(models).
-    pub(crate) fn tenants_with_missed_events(&self) -> impl Iterator<Item = &String> {
-        let has_missed = |model: &Model| !model.with_missed_events.is_empty();
+    /// Returns the tenants that have a stream with missed events or partial blocks. O(models).
+    pub(crate) fn tenants_needing_samples(&self) -> impl Iterator<Item = &String> {
+        let needs_samples = |model: &Model| {
+            !model.with_missed_events.is_empty() || !model.with_partial_blocks.is_empty()
+        };
         self.0
             .iter()
-            .filter(move |(_, models)| models.values().any(has_missed))
+            .filter(move |(_, models)| models.values().any(needs_samples))
             .map(|(tenant, _)| tenant)
     }
 

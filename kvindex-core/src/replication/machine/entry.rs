@@ -60,30 +60,35 @@ fn invalid(why: impl std::fmt::Display) -> CodecError {
     CodecError::Invalid(why.to_string())
 }
 
-/// Encodes commands as one log entry, in the format of `version`.
+/// Encodes commands as one log entry, in the format of `version` and
+/// [restricted](Version::restrict) to it.
 ///
 /// # Errors
 /// Returns an error if a command cannot be serialized, or if this program does not support the
 /// version.
 pub fn encode(version: Version, commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
-    let mut encoder = EntryEncoder::new();
+    let mut encoder = EntryEncoder::new(version);
     for command in commands {
         encoder.push(command)?;
     }
-    encoder.finish(version)
+    encoder.finish()
 }
 
 /// Encodes commands one by one, so that the caller can limit the size of the entry.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct EntryEncoder {
+    version: Version,
     commands: Vec<u8>,
 }
 
 impl EntryEncoder {
-    /// Creates an encoder without commands.
+    /// Creates an encoder for an entry of `version`, without commands.
     #[must_use]
-    pub fn new() -> Self {
-        Self::default()
+    pub fn new(version: Version) -> Self {
+        Self {
+            version,
+            commands: Vec::new(),
+        }
     }
 
     /// Returns the current size in bytes, before compression. The finished entry is at most 12
@@ -99,11 +104,16 @@ impl EntryEncoder {
         self.commands.is_empty()
     }
 
-    /// Adds a command.
+    /// Adds a command, [restricted](Version::restrict) to the entry's version.
     ///
     /// # Errors
     /// See [`encode`]. The entry is unchanged after an error.
     pub fn push(&mut self, command: &ShardCommand) -> Result<(), CodecError> {
+        let restricted = match command {
+            ShardCommand::Index(command) => self.version.restrict(command).map(ShardCommand::Index),
+            ShardCommand::Host(_) => None,
+        };
+        let command = restricted.as_ref().unwrap_or(command);
         let before = self.commands.len();
         let written = postcard::to_io(command, &mut self.commands).map(drop);
         written
@@ -115,7 +125,8 @@ impl EntryEncoder {
     ///
     /// # Errors
     /// See [`encode`].
-    pub fn finish(self, version: Version) -> Result<Bytes, CodecError> {
+    pub fn finish(self) -> Result<Bytes, CodecError> {
+        let version = self.version;
         Versions::OWN.check(version)?;
         let size = self.commands.len();
         let block = lz4_flex::block::compress(&self.commands);

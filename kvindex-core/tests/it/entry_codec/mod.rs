@@ -3,15 +3,17 @@
 
 mod arbitrary;
 
-use kvindex_core::command::Change;
+use kvindex_core::command::{Batch, Change, Column, LocatedBlock, StoredChain, StreamEvents};
+use kvindex_core::engine::GroupKind;
+use kvindex_core::ids::Generation;
 use kvindex_core::internal::Version;
 use kvindex_core::internal::replication::{self, CodecError, EntryEncoder, ShardCommand};
-use kvindex_core::{Command, KvIndex};
+use kvindex_core::{BatchSeq, Command, EngineBlockHash, KvIndex, SequenceHash};
 use proptest::prelude::*;
 
 use crate::formats::golden;
 use crate::history::{Dice, Plan, WORKERS, history, registration};
-use crate::rig::{Feed, state};
+use crate::rig::{Feed, state, stream};
 
 fn encode(commands: &[ShardCommand]) -> Result<bytes::Bytes, CodecError> {
     replication::encode(Version(1), commands)
@@ -39,7 +41,7 @@ proptest! {
     /// Size limit that is applied before entries are written.
     #[test]
     fn encoded_events_do_not_exceed_their_size_limit(commands in prop::collection::vec(arbitrary::command(), 1..6)) {
-        let mut encoder = EntryEncoder::new();
+        let mut encoder = EntryEncoder::new(Version(1));
         for command in &commands {
             let before = encoder.size();
             encoder.push(command).unwrap();
@@ -179,7 +181,7 @@ fn huge_lengths_are_refused() {
 
 #[test]
 fn encoder_reports_the_entry_size() {
-    let mut encoder = EntryEncoder::new();
+    let mut encoder = EntryEncoder::new(Version(1));
     assert!(encoder.is_empty());
     let commands = arbitrary::every_form();
     for command in &commands {
@@ -187,7 +189,7 @@ fn encoder_reports_the_entry_size() {
     }
     let size = encoder.size();
     assert!(!encoder.is_empty());
-    let entry = encoder.finish(Version(1)).unwrap();
+    let entry = encoder.finish().unwrap();
     assert!(
         entry.len() <= size + 12,
         "{size} reported, {} bytes",
@@ -266,4 +268,26 @@ fn ordinary_run_has_little_overhead() {
     ))])])
     .unwrap();
     assert!(entry.len() < 16 * 1000 + 48, "{} bytes", entry.len());
+}
+
+#[test]
+fn only_entries_of_version_2_have_its_changes() {
+    let entry = |changes: Vec<Change>| {
+        let batches = [Batch::new(BatchSeq(0), changes.into())].into();
+        let events = StreamEvents::new(stream("a"), Generation(0), batches);
+        vec![ShardCommand::Index(Command::Events(events))]
+    };
+    let chain = StoredChain::new(16, vec![EngineBlockHash(1)].into(), Column::new());
+    let of_kind = |kind| Change::Stored(chain.clone().with_kind(Some(kind)));
+    let located = LocatedBlock::new(&chain, EngineBlockHash(1), 16, vec![SequenceHash(2)].into());
+    let commands = entry(vec![
+        of_kind(GroupKind::ChunkedLocal),
+        Change::Located(located),
+    ]);
+
+    let new = replication::encode(Version::TWO, &commands).unwrap();
+    golden("entry-v2.bin", &new);
+    assert_eq!(decode(&new).unwrap(), commands);
+    let old = decode(&encode(&commands).unwrap()).unwrap();
+    assert_eq!(old, entry(vec![of_kind(GroupKind::Other)]));
 }

@@ -7,7 +7,7 @@ use kvindex_core::command::{Change, StoredChain};
 use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::internal::Namespace;
 use kvindex_core::worker::CopyPolicy;
-use kvindex_core::{EngineBlockHash, Outcome, SequenceHash, Tier, WorkerSpec};
+use kvindex_core::{EngineBlockHash, EngineKind, Outcome, SequenceHash, Tier, WorkerSpec};
 
 use super::{Held, Name, Place, Stream, Waiting};
 
@@ -57,7 +57,8 @@ impl Applying<'_> {
         if run.is_recovered && local.is_empty() && *tier == Tier::Device {
             return engine.iter().for_each(|name| self.add_unconfirmed(*name));
         }
-        let policy = if run.is_recovered {
+        let is_set = self.spec.engine == EngineKind::Sglang && *tier == Tier::Host;
+        let policy = if run.is_recovered || is_set {
             CopyPolicy::Set
         } else {
             self.spec.copies

@@ -457,7 +457,7 @@ fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
         GroupKind::SlidingWindow => v1::GroupKind::SlidingWindow,
         GroupKind::Mamba => v1::GroupKind::Mamba,
         GroupKind::DrafterWindow => v1::GroupKind::DrafterWindow,
-        GroupKind::Other => v1::GroupKind::Unspecified,
+        GroupKind::Other | GroupKind::ChunkedLocal => v1::GroupKind::Unspecified,
         _ => v1::GroupKind::Unspecified,
     };
     v1::KvCacheGroup {

@@ -200,9 +200,11 @@ impl Cluster {
     /// # Errors
     /// See [`PublishError`] and [`ClusterError`].
     pub async fn publish(&self, events: StreamEvents) -> Result<Published, PushError> {
+        let replica = self.replica().ok_or(ClusterError::NotJoined)?;
+        let restricted = replica.internal().version().restrict_events(&events);
         let answer = self
             .change(WorkerChange::Publish {
-                events: Box::new(events.clone()),
+                events: Box::new(restricted.unwrap_or_else(|| events.clone())),
             })
             .await?;
         Ok(answer.published(&events)?)

@@ -52,7 +52,7 @@ impl Iterator for Entries {
 
     fn next(&mut self) -> Option<Self::Item> {
         self.commands.peek()?;
-        let mut entry = EntryEncoder::new();
+        let mut entry = EntryEncoder::new(self.version);
         let mut blocks = 0;
         while let Some(command) = self.commands.next_if(|next| {
             let (more_blocks, more_bytes) = command_size(next);
@@ -65,7 +65,7 @@ impl Iterator for Entries {
                 return Some(Err(error));
             }
         }
-        Some(entry.finish(self.version))
+        Some(entry.finish())
     }
 }
 

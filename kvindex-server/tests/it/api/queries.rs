@@ -258,20 +258,14 @@ async fn filters_narrow_the_answer() {
 async fn workers_with_one_system_prompt_share_one_length() {
     let mut server = two_workers().await;
     let crowd: Vec<_> = (0..100).map(|number| format!("c{number:02}")).collect();
+    let on_host = |blocks| v1::PublishEvent {
+        medium: "CPU".into(),
+        ..stored(blocks)
+    };
     for id in &crowd {
         server.register(id).await;
         server
-            .push(
-                id,
-                0,
-                vec![
-                    stored(1),
-                    v1::PublishEvent {
-                        medium: "CPU".into(),
-                        ..stored(2)
-                    },
-                ],
-            )
+            .push(id, 0, vec![stored(1), on_host(1), on_host(2)])
             .await;
     }
     server.register("silent").await;

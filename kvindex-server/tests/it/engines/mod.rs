@@ -5,6 +5,7 @@ mod describing;
 mod limits;
 mod pairs;
 mod pulls;
+mod reported_cache;
 mod states;
 mod static_workers;
 mod transfers;

@@ -3,7 +3,7 @@
 
 use kvindex_core::query::{Doubts, PromptItem, Tokens};
 use kvindex_core::{EngineBlockHash, Filter, KvIndex, Matches, Prompt, Query, StreamId};
-use kvindex_emulator::recording::{Answer, EngineHeader, EngineKind, Header, Version};
+use kvindex_emulator::recording::{Answer, EngineKind, Header, Version};
 
 use super::replay::MODEL;
 
@@ -58,9 +58,10 @@ impl View {
 
     /// Returns the number of tokens that the engine itself could reuse. For the CPU tier, the
     /// recording only has the blocks that are present (in chunked cases: usable), so the result is
-    /// the run of these from the prompt's start.
-    pub(super) fn expected(self, answer: &Answer, engine: &EngineHeader) -> usize {
-        let unit = engine.hash_block_size() as usize;
+    /// the run of these from the prompt's start. vLLM does not load less than one chunk behind the
+    /// device's hit.
+    pub(super) fn expected(self, answer: &Answer, header: &Header, engine: usize) -> usize {
+        let unit = header.engines[engine].hash_block_size() as usize;
         let on_host = answer
             .present_cpu
             .as_deref()
@@ -72,10 +73,13 @@ impl View {
             Self::Host => answer.host_prefix().unwrap() as usize * unit,
             Self::Both => {
                 let on_device = answer.present[0].bytes().map(|bit| bit == b'1');
-                unit * on_device
+                let device_hit = on_device.clone().take_while(|held| *held).count();
+                let run = on_device
                     .zip(on_host)
                     .take_while(|(device, host)| *device || *host)
-                    .count()
+                    .count();
+                let is_loaded = run >= device_hit + header.offload_chunk().unwrap_or(1) as usize;
+                unit * if is_loaded { run } else { device_hit }
             }
         }
     }

@@ -44,7 +44,7 @@ fn compare(
                         .unwrap()
                 };
                 compared.push(Compared {
-                    engine: view.expected(truth, &header.engines[engine]),
+                    engine: view.expected(truth, header, engine),
                     complete: matched(complete).tokens,
                     other: matched(other),
                     label: format!(

@@ -80,7 +80,7 @@ fn ask_all(
                 let before = recorded.matches(way, view, &engines.index, stream);
                 assert_eq!(recorded.matches(way, view, restored, stream), before);
             }
-            let theirs = view.expected(truth, &header.engines[engine]);
+            let theirs = view.expected(truth, header, engine);
             let found = scores
                 .iter()
                 .position(|(of, _)| *of == (view, way))

@@ -33,6 +33,7 @@ class Doubt(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DOUBT_OTHER_BLOCK_SIZE: _ClassVar[Doubt]
     DOUBT_EXTERNAL_STORE: _ClassVar[Doubt]
     DOUBT_ASSUMED_FULL_ATTENTION: _ClassVar[Doubt]
+    DOUBT_HIDDEN_STATES: _ClassVar[Doubt]
 
 class NoMatchReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -68,6 +69,7 @@ DOUBT_GUESSED_CHUNK: Doubt
 DOUBT_OTHER_BLOCK_SIZE: Doubt
 DOUBT_EXTERNAL_STORE: Doubt
 DOUBT_ASSUMED_FULL_ATTENTION: Doubt
+DOUBT_HIDDEN_STATES: Doubt
 NO_MATCH_REASON_UNSPECIFIED: NoMatchReason
 NO_MATCH_REASON_UNKNOWN_MODEL: NoMatchReason
 NO_MATCH_REASON_FILTERED_OUT: NoMatchReason
