@@ -146,7 +146,7 @@ impl Node {
         metrics.register_module(|registry| stream_budget.register_metrics(registry));
         let prefix_recovery = Arc::default();
         metrics.register_module(|registry| {
-            prefix_recovery::register_metrics(&prefix_recovery, registry)
+            prefix_recovery::register_metrics(&prefix_recovery, registry);
         });
         Self {
             index: ArcSwap::from_pointee(KvIndex::with_shards(DEFAULT_SHARDS, config.index)),
