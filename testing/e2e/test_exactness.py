@@ -32,6 +32,16 @@ FOUND = {
     "small window blocks and lookahead": [
         draw(0, layout="DeepSeek-V4 Flash, MTP", **DEVICE_ONLY),
     ],
+    "a unit that lookahead splits between events": [
+        draw(
+            9,
+            layout="Gemma 4 26B",
+            lookahead=1,
+            retention_blocks=4,
+            host_size=0,
+            **SMALL_CACHE,
+        )
+    ],
     "small window blocks in host chunks": [
         draw(
             seed,

@@ -164,6 +164,31 @@ fn long_event_is_cut_into_the_same_units() {
     }
 }
 
+/// The hash of a prompt's last block waits for its lookahead token.
+#[test]
+fn unit_that_is_split_between_events_has_all_its_parts() {
+    const UNIT: u32 = 4 * SMALL;
+    let prompt = prompt(1, 2 * UNIT + 1);
+    for split in [UNIT + SMALL, 2 * UNIT - SMALL] {
+        for evicted in (SMALL..2 * UNIT).step_by(SMALL as usize) {
+            let mut engine = Engine::with_window(2 * UNIT, 1);
+            for (start, end, unit) in [(0, split, 0), (split, 2 * UNIT, UNIT)] {
+                let window = window_event(&engine, &prompt, SMALL, [start, start, end], 2 * UNIT);
+                engine.send(vec![window, engine.full(&prompt, UNIT, unit, unit + UNIT)]);
+                restart_from_snapshot(&mut engine);
+            }
+            assert_eq!(engine.find(&prompt).matched_blocks, 2);
+            engine.send(vec![removed(&prompt, evicted)]);
+            let expected = usize::from(evicted > UNIT);
+            assert_eq!(
+                engine.find(&prompt).matched_blocks,
+                expected,
+                "{split}, {evicted}"
+            );
+        }
+    }
+}
+
 #[test]
 fn group_that_lists_an_incomplete_unit_has_no_parts() {
     let mut engine = Engine::with_window(2 * LARGE, 0);

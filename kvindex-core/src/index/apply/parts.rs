@@ -11,6 +11,11 @@
 //! stored  c e          another prompt brings `c` back; `d` and `e` are placed
 //! ```
 //!
+//! With lookahead, a unit can be *split* between two events, because the hash of its last block waits
+//! for the next token. The first event does not show at which end it is incomplete, so it is cut from
+//! both. The wrong cut names blocks inside units, which never get a position. The second event finds
+//! the unit's first parts at its parent.
+//!
 //! The units of a part are visited only when its first copy comes or its last one goes, and in steps
 //! of bounded work. So a system prompt that ends inside a unit costs nothing extra.
 
@@ -59,17 +64,37 @@ impl Applier<'_> {
             return;
         }
         let blocks = &chain.engine_hashes;
+        let is_incomplete = !blocks.len().is_multiple_of(per_unit);
+        let may_be_split = is_incomplete && chain.scheme.lookahead > 0;
         // A drafter lists incomplete units, and its hits need no whole ones. A window does so only
-        // after a load from another tier, and only at the event's start.
-        if !blocks.len().is_multiple_of(per_unit) && !stream.other_tiers {
+        // if a unit is split, or at the event's start after a load from another tier.
+        if is_incomplete && !may_be_split && !stream.other_tiers {
             return self.index.blocks.mark_uneven(owner);
         }
-        for last in held.filter(|at| (blocks.len() - 1 - at).is_multiple_of(per_unit)) {
-            let first = (last + 1).saturating_sub(per_unit);
-            self.index
-                .blocks
-                .add_parts(owner, blocks[last], &blocks[first..last]);
+        let earlier = chain.parent.filter(|_| may_be_split);
+        let earlier = earlier.map_or_else(BlockList::new, |parent| self.begun_unit(owner, parent));
+        let ends_unit = |at: &usize| {
+            (blocks.len() - 1 - at).is_multiple_of(per_unit)
+                || may_be_split && (at + 1).is_multiple_of(per_unit)
+        };
+        for last in held.filter(ends_unit) {
+            let listed = &blocks[(last + 1).saturating_sub(per_unit)..last];
+            let missing = per_unit - 1 - listed.len();
+            let mut parts =
+                BlockList::from_slice(&earlier[earlier.len().saturating_sub(missing)..]);
+            parts.extend_from_slice(listed);
+            self.index.blocks.add_parts(owner, blocks[last], &parts);
         }
+    }
+
+    /// Returns the blocks up to an event's `parent`, if that lies inside a unit.
+    fn begun_unit(&self, owner: OwnerNumber, parent: EngineBlockHash) -> BlockList {
+        let blocks = &self.index.blocks;
+        if !blocks.holds(owner, parent) || self.position(owner, parent).is_some() {
+            return BlockList::new();
+        }
+        let before = blocks.owner(owner).unit_parts(parent);
+        before.iter().copied().chain([parent]).collect()
     }
 
     /// Other tiers announce each chunk of a window alone, by its last block. So their events do not
