@@ -149,7 +149,8 @@ def test_rolling_upgrade_with_a_rollback_loses_no_block_and_fails_no_query(recor
             lambda: all(each.metric("cluster_version") == 2 for each in nodes),
         )
         assert push_hybrids(first) == {
-            "gemma": (48, False),
+            # A window ends this match, and it could be a drafter's.
+            "gemma": (48, True),
             "llama-4": (64, False),
             "hierarchical": (48, False),
         }
