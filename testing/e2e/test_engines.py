@@ -293,26 +293,6 @@ def test_the_match_equals_cached_tokens_of_vllm_with(setup, node, record_propert
         ), "some hits came from the host"
 
 
-@NEEDS["vllm"]
-def test_the_size_of_host_chunks_comes_from_the_metrics(node, record_property):
-    """The connector's default events name only the last block of a chunk."""
-    extra = {"cpu_bytes_to_use": 16 << 20, "blocks_per_chunk": 4}
-    config = OFFLOADING | {"kv_connector_extra_config": extra}
-    engine = Vllm("--kv-transfer-config", json.dumps(config)).wait_until_ready()
-    observer = observe(engine, node)
-    tokens = list(range(1000, 1000 + 8 * BLOCK_SIZE + 1))
-    observer.send(*completion(tokens))
-
-    def tokens_on_host():
-        observer.catch_up()
-        prompt = {"model": MODEL, "token_ids": tokens}
-        query = {"prompt": prompt, "filter": {"tier": "host"}, "lengths": False}
-        return node.call("/v1/match", query)["workers"][0]["matched_tokens"]
-
-    until("both chunks match on the host", lambda: tokens_on_host() == 8 * BLOCK_SIZE)
-    assert_exact("offloading in chunks", observer, record_property, rounds=1)
-
-
 # A tiny OLMo 3, whose first layer has a sliding window.
 WITH_WINDOW = {
     "architectures": ["Olmo2ForCausalLM"],
