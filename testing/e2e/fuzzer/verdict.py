@@ -81,6 +81,10 @@ def has_small_states_on_host(scenario):
     return scenario.host_size and scenario.layout.small_groups("mamba")
 
 
+def has_wider_windows_on_host(scenario):
+    return scenario.layout.lookahead > 1 and has_small_windows_on_host(scenario)
+
+
 def has_small_windows_on_host(scenario):
     return scenario.host_size and has_small_windows(scenario)
 
@@ -120,6 +124,7 @@ LIMITS = [
     Limit("salts and images on the host", has_keys_on_host, TOO_SHORT, rare=True, only_host=True),
     Limit("small Mamba blocks on the host", has_small_states_on_host, TOO_SHORT, "unplaced_blocks", only_host=True),
     Limit("small window blocks on the host", has_small_windows_on_host, TOO_SHORT, rare=True, only_host=True),
+    Limit("small window blocks on the host, with a long lookahead", has_wider_windows_on_host, TOO_LONG, only_host=True),
     Limit("windows and states on SGLang", is_hybrid, TOO_LONG, "hidden_states", engine="sglang"),
 ]
 # fmt: on
