@@ -9,7 +9,7 @@ use flate2::read::GzDecoder;
 use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{Process, ServerProcess};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::node::{Folder, KVINDEX, kvindex, run};
 
@@ -180,27 +180,24 @@ fn directories_of_version_1_hold_the_same_blocks_and_digests() {
     }
 }
 
-/// The further events are applied by the rules of version 2, which records the parts of small
-/// blocks. So the shard of that worker then has another digest.
+/// The further events are applied by the rules of the newest version. These store more about gaps
+/// and small blocks, so the digests are compared only before those events.
 #[test]
 fn directories_of_version_1_give_the_same_answers_also_after_further_events() {
     for name in DIRECTORIES {
         let directory = VERSION_1.directory(name);
         let node = serve_until_ready(&directory.flags());
-        let mut shard_with_parts = None;
-        for mut call in VERSION_1.json_lines(&format!("{name}/calls.jsonl.gz")) {
+        wait::until_blocking("the node has raised its version", || {
+            let metrics = Request::get(format!("{}/metrics", node.url)).send_blocking();
+            !metrics.text().contains("kvindex_cluster_version 1\n")
+        });
+        let mut has_further_events = false;
+        for call in VERSION_1.json_lines(&format!("{name}/calls.jsonl.gz")) {
+            has_further_events |= call["path"] == "/v1/publish";
+            if has_further_events && call["path"] == "/v1/cluster?digests=true" {
+                continue;
+            }
             let what = format!("{name}: {} {}", call["path"], call["body"]);
-            if call["body"]["worker_id"] == "small-blocks" {
-                let listed = repeat(&node, &json!({"path": "/v1/workers"}));
-                let mut workers = listed["workers"].as_array().unwrap().iter();
-                let worker = workers.find(|worker| worker["worker_id"] == "small-blocks");
-                shard_with_parts = worker.unwrap()["shard"].as_u64();
-            }
-            if let Some(shard) = shard_with_parts
-                && let Some(shards) = call["answer"].get_mut("shards")
-            {
-                shards[shard as usize] = json!({});
-            }
             assert_kept(&what, &call["answer"], &repeat(&node, &call));
         }
     }
