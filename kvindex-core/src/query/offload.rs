@@ -1,8 +1,8 @@
 //! How slower tiers continue a hit, by the rules of vLLM's `OffloadingConnector`:
 //!
-//! 1. The engine takes the device's hit, and loads the rest of **every** group from other tiers. A
-//!    device block behind that hit is of no use.
-//! 2. A load of less than one chunk is none.
+//! 1. The engine takes the device's hit, and loads the rest of **every** group from other tiers. It
+//!    ignores device blocks after that hit.
+//! 2. The engine skips a load of less than one chunk.
 //!
 //! For example, the device holds four blocks of full attention, and the Mamba state after the
 //! second. The host holds only the state after the fourth. Every block of a hit of four is on some

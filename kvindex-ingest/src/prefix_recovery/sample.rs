@@ -14,8 +14,7 @@ use super::chain::{Chain, ChainSource};
 /// Tokens that may be hashed each second, for all tenants together. Without SHA instructions, that
 /// takes nearly 3 % of a core.
 pub(super) const TOKENS_PER_SECOND: usize = 150_000;
-/// The same rate for models with partial blocks, which need a sample of every prompt. Without SHA
-/// instructions, that takes a fifth of a core.
+/// The higher limit for models with partial blocks, which need a sample of every prompt.
 pub(super) const PARTIAL_TOKENS_PER_SECOND: usize = 1_000_000;
 /// Burst allowance: unused budget accumulates for this long, so that a burst of queries is sampled.
 const MAX_SAVED: Duration = Duration::from_secs(1);
