@@ -61,7 +61,7 @@ check_types() {
     folder="$(testing/e2e/python -m rig.tools install mypy)"
     MYPYPATH=.ci:testing/e2e testing/e2e/python -c 'import sys; sys.path.append(sys.argv.pop(1)); from mypy.main import main; main()' "$folder" \
         --strict --allow-untyped-calls --follow-imports=silent --ignore-missing-imports --cache-dir=target/mypy \
-        --explicit-package-bases .ci/released.py testing/e2e/rig/stored.py \
+        --explicit-package-bases .ci/released.py bench/node/growth.py testing/e2e/rig/stored.py \
         router/bench/arena/{paired,traced}.py testing/e2e/test_arena.py \
         testing/e2e/fuzzer/{engine_server,sampling,sglang_draws}.py testing/e2e/fuzzer/in_vllm/{routes,tracer}.py \
         testing/e2e/fuzzer/in_sglang

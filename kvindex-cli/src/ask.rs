@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
 use crate::prompt::{FilterArgs, PromptArgs, QueryPrompt, WithEstimate};
+use crate::workers::names::candidates;
 use crate::{failure, output, tables};
 
 /// Show how much of a prompt each worker has cached.
@@ -33,7 +34,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         skip_hits: true,
         prompt: None,
         labels: args.filter.labels(),
-        candidates: args.filter.candidates,
+        candidates: Vec::new(),
         role: args.filter.role,
         pd_group: args.filter.group,
         tier: args.filter.tier,
@@ -50,6 +51,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;
         let request = v1::MatchRequest {
             prompt: Some(prompt),
+            candidates: candidates(&client, args.server.address(), &args.filter.candidates).await?,
             ..request
         };
         match client.match_prompt(request).await {

@@ -66,6 +66,7 @@ pub(crate) fn run(args: &ConfigArgs, output: Output) -> anyhow::Result<ExitCode>
             for variable in loaded.unknown_variables {
                 eprintln!("warning: unknown environment variable {variable}; check its spelling");
             }
+            crate::logs::parse(&loaded.config.log.filter)?;
             let checked = loaded.config.check_peer_port();
             checked.map_err(|error| failure::usage(format!("configuration: {error}")))?;
         }
@@ -157,7 +158,7 @@ fn keys() -> String {
     }
     page.push_str(
         "\nFlags override the environment, which overrides the file. Texts, logs and errors name a key with its section, \
-         such as `limits.max_index`, which is valid in the file too. Sizes and durations have units: `\"12GiB\"`, \
+         such as `limits.max_index`, which is valid in the file too. Sizes and durations have units: `\"12GiB\"`, `\"1.5Gi\"`, \
          `\"500ms\"`, `\"10s\"`. `kvindex config show` prints the values in effect and their sources. Static workers \
          (`[[workers]]`) can only be defined in the file: [examples](../engines/configuration.md#engines-in-the-configuration-file).\n\n\
          A running node reloads its file when the content changes and on SIGHUP. Changes of static workers and of keys \

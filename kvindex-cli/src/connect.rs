@@ -4,6 +4,7 @@ use anyhow::Context;
 use clap::Args;
 use kvindex_client::internal::{Scheme, server_url};
 use kvindex_client::{Client, ClientConfig};
+use kvindex_net::{MAX_CREDENTIAL_BYTES, read_pem_file, read_text_file};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -147,7 +148,7 @@ pub(crate) fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
             .map(|token| token.into_string().map_err(not_text))
             .transpose();
     };
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let text = read_text_file(path, MAX_CREDENTIAL_BYTES).map_err(|error| {
         failure::usage(format!(
             "--token-file: cannot read {}: {error}",
             path.display()
@@ -201,6 +202,6 @@ pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
 }
 
 pub(crate) fn read(flag: &str, path: &Path) -> anyhow::Result<Vec<u8>> {
-    std::fs::read(path)
+    read_pem_file(path)
         .map_err(|error| failure::usage(format!("{flag}: cannot read {}: {error}", path.display())))
 }

@@ -144,11 +144,20 @@ impl Drop for Logs {
 
 /// Parses a log filter. The [`SILENT_TARGETS`] are disabled unless the filter names them.
 pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
-    let mut parsed = EnvFilter::try_new(filter).map_err(|error| {
+    let invalid = |cause: &dyn std::fmt::Display| {
         failure::usage(format!(
-            "server.log_filter (--log-filter) = {filter:?}: {error}"
+            "server.log_filter (--log-filter) = {filter:?}: {cause}"
         ))
-    })?;
+    };
+    let directives: Vec<_> = filter.split(',').map(normal_directive).collect();
+    // A word that is no level names a module, so a mistyped level would switch the log off.
+    let has_level =
+        |directive: &String| directive.contains('=') || directive.parse::<LevelFilter>().is_ok();
+    if !directives.iter().any(has_level) {
+        let remedy = "has no level; use off, error, warn, info, debug or trace, as in info,kvindex_ingest=debug";
+        return Err(invalid(&remedy));
+    }
+    let mut parsed = EnvFilter::try_new(directives.join(",")).map_err(|error| invalid(&error))?;
     for target in SILENT_TARGETS {
         if !filter.contains(target) {
             let directive = format!("{target}=off").parse();
@@ -156,6 +165,17 @@ pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
         }
     }
     Ok(parsed)
+}
+
+/// Trims a directive, and accepts `warning`, which is the level's name in Python and Go.
+fn normal_directive(directive: &str) -> String {
+    let directive = directive.trim();
+    let level = directive.rsplit('=').next().unwrap_or(directive);
+    if level.eq_ignore_ascii_case("warning") {
+        format!("{}warn", &directive[..directive.len() - level.len()])
+    } else {
+        directive.to_owned()
+    }
 }
 
 /// Creates the tracer provider. Returns `None` if the environment names no collector or disables

@@ -11,7 +11,7 @@ use kvindex_engines::Api;
 use kvindex_server::config::PoolConfig;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use strum::VariantArray;
 use tokio::sync::OnceCell;
 use tonic::Code;
@@ -91,7 +91,7 @@ pub(crate) struct PromptArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Filter")]
 pub(crate) struct FilterArgs {
-    /// Show only this worker, by ID or address; repeatable
+    /// Show only this worker, by ID, address or pod; repeatable
     #[arg(long = "worker", value_name = "ID")]
     pub(crate) candidates: Vec<String>,
     /// Show only workers with this role: prefill, decode or aggregate
@@ -566,18 +566,8 @@ pub(crate) fn open(flag: &str, path: &str) -> anyhow::Result<Box<dyn BufRead>> {
 
 /// Reads a file with a prompt, or standard input for `-`.
 pub(crate) fn read_text(flag: &str, path: &str) -> anyhow::Result<String> {
-    let mut bytes = Vec::new();
-    open(flag, path)?
-        .take(MAX_FILE_BYTES + 1)
-        .read_to_end(&mut bytes)
-        .with_context(|| format!("{flag}: cannot read {path}"))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(failure::usage(format!(
-            "{flag}: {path} is larger than {MAX_FILE_BYTES} bytes"
-        )));
-    }
-    String::from_utf8(bytes)
-        .map_err(|_| failure::usage(format!("{flag}: {path} is not valid UTF-8")))
+    kvindex_net::read_text(open(flag, path)?, MAX_FILE_BYTES)
+        .map_err(|error| failure::usage(format!("{flag}: cannot read {path}: {error}")))
 }
 
 /// Returns the items of a list, which may be a JSON array.

@@ -34,11 +34,12 @@ pub(crate) struct TokenEntry {
         long,
         value_name = "LIST",
         value_delimiter = ',',
+        value_parser = crate::units::list_item,
         default_value = "read"
     )]
     rights: Vec<String>,
     /// Tenants that the token gives access to; * for all
-    #[arg(long, value_name = "LIST", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = crate::units::list_item, required = true)]
     tenants: Vec<String>,
     /// Maximum queries per second [default: no limit]
     #[arg(long, value_name = "N")]

@@ -34,6 +34,11 @@ pub(crate) fn memory(text: &str) -> anyhow::Result<usize> {
     Ok(parse_size(text, 1 << 20..=1 << 44)?)
 }
 
+/// Parses an item of a comma-separated list.
+pub(crate) fn list_item(text: &str) -> anyhow::Result<String> {
+    Ok(text.trim().to_owned())
+}
+
 /// Parses an address to listen on: an IP address or `localhost`, with a port.
 pub(crate) fn listen_address(text: &str) -> anyhow::Result<SocketAddr> {
     match text.strip_prefix("localhost:") {

@@ -11,11 +11,12 @@ use crate::failure::{self, Failure};
 use crate::output;
 use crate::output::Output;
 use crate::units::counted;
+use crate::workers::names::WorkerNames;
 
 /// Print changes to the index as they happen.
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
-    /// Show only this worker, by ID or address; repeatable
+    /// Show only this worker, by ID, address or pod; repeatable
     #[arg(long = "worker", value_name = "ID")]
     workers: Vec<String>,
     /// Show only workers of this model
@@ -70,7 +71,7 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Resolves worker ids or addresses to ids. Fails if a name matches no worker.
+/// Resolves the names of workers to ids. Fails if a name matches no worker.
 async fn worker_ids(
     client: &Client,
     server: &str,
@@ -79,21 +80,14 @@ async fn worker_ids(
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let listed = client.list_workers(v1::ListWorkersRequest::default()).await;
-    let workers = listed
-        .map_err(|error| failure::from_call(server, error))?
-        .workers;
+    let workers = WorkerNames::read(client, server).await?;
     let mut ids = Vec::new();
     for name in names {
-        let is_named = |worker: &&v1::Worker| {
-            worker.worker_id == *name || worker.address.as_ref() == Some(name)
-        };
         let known_ids = ids.len();
-        let named = workers.iter().filter(is_named);
-        ids.extend(named.map(|worker| worker.worker_id.clone()));
+        ids.extend(workers.ids(name));
         if ids.len() == known_ids {
             let message = format!(
-                "--worker: no worker has the ID or address {name:?}; `kvindex workers` lists them"
+                "--worker: no worker has the ID, address or pod {name:?}; `kvindex workers` lists them"
             );
             return Err(Failure::NoMatch(message).into());
         }

@@ -45,7 +45,7 @@ impl Pem {
     fn read(&self) -> Result<Vec<u8>, String> {
         match self {
             Self::Bytes(bytes) => Ok(bytes.clone()),
-            Self::File(path) => std::fs::read(path)
+            Self::File(path) => kvindex_net::read_pem_file(path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),
         }
     }

@@ -1,6 +1,7 @@
 //! The headers of every call: its deadline and the access token, which may come from a file that
 //! changes.
 
+use kvindex_net::{MAX_CREDENTIAL_BYTES, read_text_file};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,7 +36,7 @@ impl Token {
 
     /// Reads a token from a file.
     pub(crate) fn read(path: &Path) -> Result<Self, TokenFileError> {
-        let text = std::fs::read_to_string(path)?;
+        let text = read_text_file(path, MAX_CREDENTIAL_BYTES)?;
         if text.trim().is_empty() {
             return Err(TokenFileError::Empty);
         }

@@ -4,7 +4,6 @@
 mod least_match;
 #[cfg(feature = "replication")]
 pub mod replication;
-mod role;
 mod scrape;
 
 pub use crate::index::HeldBlock;
@@ -17,6 +16,7 @@ pub use crate::query::held_prefix::HeldPrefix;
 pub use crate::query::keys::PromptKeys;
 pub use crate::query::length_groups::{LengthGroup, StreamNumbering, TierLengths, grouped_lengths};
 pub use crate::query::prompt::local_hashes;
+pub use crate::role::EngineRole;
 pub use crate::sharded::{
     CacheDuplication, EvictionBudget, ExportedPiece, IndexInternals, PreparedQuery, Recovery,
     SampleNeed, SampledStream, ShardLimit, ShardWriter, StreamRange,
@@ -24,7 +24,6 @@ pub use crate::sharded::{
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};
 pub use least_match::{TEMPLATE_BLOCKS, least_match_of_prefix};
-pub use role::EngineRole;
 pub use scrape::EngineScrape;
 
 /// Histograms of durations.

@@ -134,6 +134,7 @@ mod namespace;
 pub mod query;
 #[cfg(feature = "replication")]
 pub mod replication;
+mod role;
 mod sharded;
 mod stream_ref;
 mod tree;

@@ -66,4 +66,8 @@ pub const MAX_PEERS_OF_BOUND_SOCKET: usize = 8;
 /// Capacity of the receive queue for each publisher, in messages. It is small so that a burst fits
 /// into the byte budget: 512 MiB hold batches of 50 KB on 1,000 streams. More messages wait in the
 /// kernel and in the engine's own queue (100,000 in vLLM and SGLang).
+///
+/// If a connection is reset while this queue is full, and a ZMTP heartbeat waits behind the queue,
+/// libzmq aborts the process (its issue 4364). Only a queue without a limit avoids that. vLLM and
+/// SGLang send no heartbeats.
 pub(crate) const QUEUED_MESSAGES: usize = 8;

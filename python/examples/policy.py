@@ -39,12 +39,12 @@ def choose(engines, answer, tokens, last_turn=None):
     def rank(engine):
         cached = 0
         shows_evictions = False
-        if answer and (worker := answer.worker(engine.address)):
-            engine.drained = worker.drained
-            cached = worker.matched_tokens
-            shows_evictions = worker.shows_evictions
+        if answer is not None and (match := answer.length(engine.address)):
+            engine.drained = match.drained
+            cached = match.matched_tokens
+            shows_evictions = match.shows_evictions
             # The engine may have evicted these blocks, or restarted.
-            if worker.trust.state == v1.TRUST_STATE_SUSPECT:
+            if match.state == v1.TRUST_STATE_SUSPECT:
                 cached //= 2
 
         # The index may have missed the last turn, or may not show it yet.

@@ -44,6 +44,7 @@ from kvindex import (
     v1,
 )
 from kvindex._schedule import Reporter
+from kvindex._settings import Token
 from kvindex.v1.schedule_pb2 import RequestReport, RoutedRequest
 
 BLOCK = 16
@@ -974,6 +975,12 @@ class Arguments(unittest.TestCase):
         self.assertEqual(matched, [16, 64, 48, 32])
         self.assertEqual(answer.worker("b:1", dp_rank=0).worker_id, "x")
         self.assertIsNone(answer.worker("b:1", dp_rank=2))
+        for name in "a:1", "http://a:2/v1", "b:1", "x", "unknown":
+            for rank in None, 0, 1, 2:
+                worker, length = answer.worker(name, rank), answer.length(name, rank)
+                self.assertEqual(
+                    worker and worker.matched_tokens, length and length.matched_tokens
+                )
 
     def test_short_form_keeps_doubts_and_trust(self) -> None:
         response = v1.MatchResponse()
@@ -1195,6 +1202,18 @@ class WithoutANode(unittest.TestCase):
             Client("http://index:1", ca=b"")
         with self.assertRaises(OSError):
             Client("127.0.0.1:1", token_file="/nonexistent")
+
+    def test_token_file_may_have_a_byte_order_mark(self) -> None:
+        with tempfile.TemporaryDirectory() as folder:
+            file = Path(folder, "token")
+            settings = Settings("index:1", token_file=str(file))
+            file.write_bytes("secret\r\n".encode("utf-8-sig"))
+            self.assertEqual(
+                Token(settings).metadata(), (("authorization", "Bearer secret"),)
+            )
+            file.write_bytes("secret\r\n".encode("utf-16"))
+            with self.assertRaisesRegex(ValueError, "UTF-8"):
+                Token(settings)
 
 
 class WithTokens(unittest.TestCase):

@@ -208,6 +208,17 @@ def test_nodes_get_four_times_their_cpu_request(values, cores):
     assert re.findall(r"max_cores = (.*)", rendered) == cores
 
 
+@pytest.mark.parametrize(
+    ("config", "selector"),
+    [({}, "app=qwen,tier=a"), ({"discovery": {"pod_selector": "own"}}, "own")],
+)
+def test_release_with_a_pool_discovers_only_the_pools_pods(config, selector):
+    pool = {"name": "qwen", "selector": {"app": "qwen", "tier": "a"}}
+    values = {"picker": {"enabled": True, "inferencePool": pool}, "config": config}
+    rendered = chart.template(values=values).stdout
+    assert re.findall(r'pod_selector = "(.*)"', rendered) == [selector]
+
+
 def test_pickers_connect_to_every_ready_node():
     """A Service with a cluster IP would give each picker one connection."""
     found = objects("picker")

@@ -10,6 +10,7 @@
 //! trace of sessions, a line has `session` and `delay` in place of `timestamp`.
 
 use flate2::read::MultiGzDecoder;
+use kvindex_net::read_text;
 use serde::Deserialize;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -65,16 +66,21 @@ pub enum TraceError {
     IdCount(usize, usize),
 }
 
+/// Size limit of a trace before compression.
+const MAX_TRACE_BYTES: u64 = 1 << 30;
+
 /// Reads the requests of a file, in the order of its lines. The file may be compressed with gzip.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read, or has an invalid line.
 pub fn read(path: &Path) -> Result<Vec<TracedRequest>, TraceError> {
     let mut file = BufReader::new(File::open(path)?);
-    if file.fill_buf()?.starts_with(&GZIP_MAGIC) {
-        return parse(BufReader::new(MultiGzDecoder::new(file)));
-    }
-    parse(file)
+    let text = if file.fill_buf()?.starts_with(&GZIP_MAGIC) {
+        read_text(MultiGzDecoder::new(file), MAX_TRACE_BYTES)?
+    } else {
+        read_text(file, MAX_TRACE_BYTES)?
+    };
+    parse(text.as_bytes())
 }
 
 /// Parses the lines of a trace, and skips empty ones.

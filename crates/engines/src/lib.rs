@@ -47,6 +47,7 @@ pub use probing::load::{RankLoad, ScheduledRank, ScrapedLoad};
 pub use probing::metrics::{EngineMetrics, MetricsError, PromptCounters};
 pub use probing::pull_counters::PullCounters;
 pub use probing::reader::{AskedEngine, EngineReader};
+pub use probing::scrape_cost::{ScrapeCost, ScrapeReader};
 pub use probing::transfer_report::{ReportGap, TransferReport, read_vllm_transfer_config};
 pub use rendering::detokenize::{DetokenizeError, detokenize};
 pub use rendering::render::Renderer;
@@ -61,8 +62,8 @@ pub use requests::media::{
     MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia,
 };
 pub use requests::models::{
-    EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, UnlistedNames,
-    select_model,
+    EngineModel, ModelSelection, NameListing, ResolvedName, ServedModels, UnknownModel,
+    UnlistedNames, select_model,
 };
 pub use requests::needle::Needle;
 pub use requests::outline::{BYTES_PER_TOKEN, EmbeddedMedia, MEDIA_BYTES, Outline, PrefixKey};

@@ -7,10 +7,12 @@
 use kvindex_core::internal::EngineRole;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use std::net::IpAddr;
 
+use super::addresses::ANY_IPV4;
 use super::shell::{self, ShellCommand, UNKNOWN, Variables};
-use kvindex_engines::read_vllm_transfer_config;
-use kvindex_engines::workers::{KvIdentity, KvProperty, RankRouting, TransferSettings};
+use kvindex_engines::workers::{KvIdentity, KvProperty, RankRouting, RankSpread, TransferSettings};
+use kvindex_engines::{EventSocket, read_vllm_transfer_config};
 
 const EVENTS_FLAG: &str = "--kv-events-config";
 const TRANSFER_FLAG: &str = "--kv-transfer-config";
@@ -94,6 +96,8 @@ pub(crate) enum Launch {
 pub(crate) struct EventPorts {
     pub(crate) publish: u16,
     pub(crate) replay: Option<u16>,
+    /// The address that the engine binds.
+    pub(crate) bound: IpAddr,
 }
 
 /// The reason why discovery knows no event port of a pod.
@@ -150,7 +154,7 @@ impl EngineFlags {
         let is_sglang = line.is_sglang();
         let mut notes: Vec<String> = line.hidden_flags().into_iter().collect();
         let ranks = if is_sglang {
-            line.sglang_ranks(group_index, &mut notes)
+            line.sglang_ranks(group_index, &mut variables, &mut notes)
         } else {
             line.vllm_ranks(group_index, &mut variables, &mut notes)
         };
@@ -552,6 +556,9 @@ impl FlagList {
         Ok(EventPorts {
             publish,
             replay: replay.and_then(endpoint_port),
+            bound: EventSocket::parse(endpoint, 0)
+                .and_then(|socket| socket.ip)
+                .unwrap_or(ANY_IPV4),
         })
     }
 
@@ -600,9 +607,10 @@ impl FlagList {
         } else {
             Some(0)
         };
+        // vLLM places all pipeline stages of a rank before the next rank, so they do not count.
         let share = nodes
             .zip(node)
-            .map(|(nodes, node)| ranks_of_node(total.unwrap_or(1), nodes, node));
+            .map(|(nodes, node)| RankSpread::new(total.unwrap_or(1), nodes, 1).on_machine(node));
         let is_external = self.has(&[
             "--data-parallel-rank",
             "-dpn",
@@ -631,11 +639,11 @@ impl FlagList {
         let first_by_node = first_by_node
             .zip(local)
             .map(|(node, local)| node.saturating_mul(local));
-        let shared = share.map(|(_, count)| count);
+        let shared = share.as_ref().map(|ranks| ranks.end - ranks.start);
         RankLayout {
             total,
             local: shared.filter(|count| *count == 0).or(local).or(shared),
-            first: first.or(first_by_node).or(share.map(|(first, _)| first)),
+            first: first.or(first_by_node).or(share.map(|ranks| ranks.start)),
             is_follower,
             reaches_all,
             coordinator: self
@@ -645,35 +653,51 @@ impl FlagList {
         }
     }
 
-    fn sglang_ranks(&self, group_index: Option<u32>, notes: &mut Vec<String>) -> RankLayout {
+    fn sglang_ranks(
+        &self,
+        group_index: Option<u32>,
+        variables: &mut Variables,
+        notes: &mut Vec<String>,
+    ) -> RankLayout {
         let mut number = |flags: &[&str]| self.number::<u32>(flags, notes);
         let attention = number(&["--attn-dp-size", "--attention-data-parallel-size"])
             .filter(|ranks| *ranks > 1);
         let total = attention.or(number(&["--dp-size", "--data-parallel-size", "--dp"]));
         let stages = number(&["--pp-size", "--pipeline-parallel-size", "--pp"]).unwrap_or(1);
-        // Count only the machines of the first pipeline stage, because only they publish KV events.
-        let nodes = number(&["--nnodes"]).map(|nodes| (nodes / stages.max(1)).max(1));
+        let nodes = number(&["--nnodes"]);
         let node = if self.has(&["--node-rank"]) {
             number(&["--node-rank"]).or(group_index)
         } else {
             Some(0)
         };
-        let share = nodes.map(|nodes| ranks_of_node(total.unwrap_or(1), nodes, node.unwrap_or(0)));
+        let share = nodes.map(|nodes| {
+            RankSpread::new(total.unwrap_or(1), nodes, stages).on_machine(node.unwrap_or(0))
+        });
+        let local = share.as_ref().map(|ranks| ranks.end - ranks.start);
+        // With the Rust server, each rank serves its own requests, on its own machine.
+        let has_port_per_rank = variables
+            .get("SGLANG_RUST_SERVER")
+            .is_some_and(|value| ["1", "true", "yes", "y"].contains(&&*value.to_lowercase()));
+        let serves_itself = has_port_per_rank && local != Some(0);
         RankLayout {
             total,
-            local: share.map(|(_, count)| count),
-            first: node.and(share).map(|(first, _)| first),
-            is_follower: node.is_some_and(|node| node > 0),
-            reaches_all: node == Some(0),
+            local,
+            first: node.and(share).map(|ranks| ranks.start),
+            is_follower: node.is_some_and(|node| node > 0) && !serves_itself,
+            reaches_all: node == Some(0) && !has_port_per_rank,
             coordinator: self.host(&["--dist-init-addr", "--nccl-init-addr"]),
-            routing: RankRouting::GlobalHeader,
+            routing: if has_port_per_rank {
+                RankRouting::PortPerRank
+            } else {
+                RankRouting::GlobalHeader
+            },
         }
     }
 
     /// Returns the host of a flag's `HOST` or `HOST:PORT`.
     fn host(&self, flags: &[&str]) -> Option<String> {
         let text = self.value(flags)?;
-        let is_address = text.parse::<std::net::IpAddr>().is_ok();
+        let is_address = text.parse::<IpAddr>().is_ok();
         let host = text
             .rsplit_once(':')
             .filter(|_| !is_address)
@@ -689,17 +713,6 @@ fn is_serve_command(pair: &[String]) -> bool {
         program,
         Some("vllm" | "vllm.entrypoints.cli.main" | "sglang")
     ) && pair[1] == "serve"
-}
-
-/// Returns the first rank and the number of ranks that publish on `node`, if `total` ranks are
-/// spread evenly over `nodes`. A rank that spans several nodes publishes on the first of them.
-fn ranks_of_node(total: u32, nodes: u32, node: u32) -> (u32, u32) {
-    let first_of =
-        |node: u32| (u64::from(node.min(nodes)) * u64::from(total)).div_ceil(nodes.into()) as u32;
-    (
-        first_of(node),
-        first_of(node.saturating_add(1)) - first_of(node),
-    )
 }
 
 fn endpoint_port(endpoint: &str) -> Option<u16> {

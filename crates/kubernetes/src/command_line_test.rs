@@ -65,7 +65,8 @@ fn every_way_to_write_a_command_gives_the_same_engine() {
             flags.events,
             Ok(EventPorts {
                 publish: 6000,
-                replay: Some(6100)
+                replay: Some(6100),
+                bound: ANY_IPV4
             }),
             "{arguments:?}"
         );
@@ -103,7 +104,8 @@ fn sglang_is_recognized_in_all_its_forms() {
             flags.events,
             Ok(EventPorts {
                 publish: 5557,
-                replay: None
+                replay: None,
+                bound: ANY_IPV4
             })
         );
     }
@@ -317,4 +319,38 @@ fn path_is_taken_only_as_the_engine_will_report_it() {
         let weights = script(command).written_weights;
         assert_eq!(weights.get(KvProperty::ModelPath), expected, "{command}");
     }
+}
+
+#[test]
+fn default_of_a_script_is_no_value_if_a_hidden_source_may_set_its_variable() {
+    for (prefix, port, expected) in [
+        (None, "${PORT:-8001}", Some(8001)),
+        (Some(""), "${PORT:-8001}", None),
+        (Some(""), "${PORT-8001}", None),
+        (Some(""), "${PORT:=8001}", None),
+        (Some(""), "$((${BASE:-8000} + 1))", None),
+        (Some(""), "${LISTED:-8001}", Some(9000)),
+        (Some(""), "${1:-8001}", Some(8001)),
+        (Some("APP_"), "${PORT:-8001}", Some(8001)),
+        (Some("APP_"), "${APP_PORT:-8001}", None),
+    ] {
+        let mut variables = Variables::default();
+        variables.set("LISTED", Some("9000".into()));
+        if let Some(prefix) = prefix {
+            variables.add_hidden_source(prefix);
+        }
+        let script = format!("exec vllm serve m --port {port}");
+        let arguments = vec!["sh".into(), "-c".into(), script];
+        let flags = EngineFlags::parse(arguments, variables, None).unwrap();
+        assert_eq!(flags.http_port, expected, "{prefix:?} {port}");
+    }
+}
+
+#[test]
+fn each_machine_of_sglangs_rust_server_serves_its_own_ranks() {
+    let command = "export SGLANG_RUST_SERVER=1; sglang serve --model-path m --dp-size 4 --nnodes 2";
+    let ranks = script(&format!("{command} --node-rank 1")).ranks;
+    assert_eq!(ranks.routing, RankRouting::PortPerRank);
+    assert_eq!((ranks.first, ranks.local), (Some(2), Some(2)));
+    assert!(!ranks.is_follower && !ranks.reaches_all);
 }

@@ -5,12 +5,13 @@
 
 use kvindex_core::internal::EngineRole;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::worker::PodRef;
 use kvindex_core::{DpRank, EngineKind};
 
-use super::addresses::host;
+use super::addresses::{host, ip_of_socket};
 use super::engine_pod::{EnginePod, no_engine};
 use super::facts::{EngineFacts, KnownFacts, RankPorts};
 use super::labels::parse_engine_label;
@@ -132,7 +133,7 @@ pub(super) fn define_engine<'a>(
     let facts = if pod.is_follower() {
         EngineFacts::default()
     } else {
-        facts
+        facts.within_pod(&pod.pod.addresses)
     };
     if !pod.is_engine(&facts) {
         return Err(no_engine(pod.pod, pod.config));
@@ -184,7 +185,7 @@ pub(super) fn define_engine<'a>(
         service: report.services.first().cloned(),
         streams: streams
             .iter()
-            .map(|ports| stream(&host(ip), ports))
+            .map(|ports| stream(ip_of_socket(pod.pod, ports.bound).unwrap_or(ip), ports))
             .collect(),
         ..describe(pod, &described, context, &mut report.notes)?
     };
@@ -323,9 +324,11 @@ fn describe(
         pd_group: label(&keys.group).map(str::to_owned),
         labels: labels(pod.pod),
         base_names,
-        rank_routing: pod
-            .layout()
-            .map_or(RankRouting::LocalHeader, |layout| layout.routing),
+        rank_routing: match pod.layout() {
+            _ if facts.has_port_per_rank => RankRouting::PortPerRank,
+            Some(layout) => layout.routing,
+            None => RankRouting::LocalHeader,
+        },
         ..RawWorker::default()
     })
 }
@@ -337,7 +340,8 @@ fn is_label_form(label: &str, name: Option<&str>) -> bool {
     name.is_some_and(|name| letters(name) == letters(label))
 }
 
-fn stream(host: &str, ports: &RankPorts) -> RawStream {
+fn stream(ip: IpAddr, ports: &RankPorts) -> RawStream {
+    let host = host(ip);
     RawStream {
         dp_rank: ports.rank,
         endpoint: format!("tcp://{host}:{}", ports.publish),

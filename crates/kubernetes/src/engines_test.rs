@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::addresses::ANY_IPV4;
 use crate::command_line::EngineFlags;
 use crate::config::PortRef;
 use crate::facts::EngineFacts;
@@ -423,10 +424,10 @@ fn model_name_can_come_from_an_annotation() {
 fn preferred_ip_family_is_used_if_available() {
     let mut both = pod("p", "10.0.0.1");
     both.addresses.push("fd00::1".parse().unwrap());
-    for (family, endpoint) in [
-        (IpFamily::Any, "tcp://10.0.0.1:5557"),
-        (IpFamily::Ipv4, "tcp://10.0.0.1:5557"),
-        (IpFamily::Ipv6, "tcp://[fd00::1]:5557"),
+    for (family, address) in [
+        (IpFamily::Any, "10.0.0.1:8000"),
+        (IpFamily::Ipv4, "10.0.0.1:8000"),
+        (IpFamily::Ipv6, "[fd00::1]:8000"),
     ] {
         let settings = DiscoveryConfig {
             family,
@@ -438,7 +439,8 @@ fn preferred_ip_family_is_used_if_available() {
             &settings,
             GapPolicy::Purge,
         );
-        assert_eq!(only(&found).streams[0].endpoint, endpoint);
+        assert_eq!(only(&found).spec.address.as_deref(), Some(address));
+        assert_eq!(only(&found).streams[0].endpoint, "tcp://10.0.0.1:5557");
     }
     let report = verdict(|_, settings| settings.family = IpFamily::Ipv6);
     assert_eq!(
@@ -455,6 +457,35 @@ fn preferred_ip_family_is_used_if_available() {
         ["tcp://10.0.0.2:5557"],
         "a link-local address has no zone here"
     );
+}
+
+#[test]
+fn events_come_from_the_address_that_the_engine_binds() {
+    let ipv6_first: &[&str] = &["fd00::1", "10.0.0.1"];
+    for (addresses, bound, endpoint) in [
+        (ipv6_first, "0.0.0.0", "tcp://10.0.0.1:5557"),
+        (ipv6_first, "10.0.0.1", "tcp://10.0.0.1:5557"),
+        (ipv6_first, "::", "tcp://[fd00::1]:5557"),
+        (ipv6_first, "fd00::1", "tcp://[fd00::1]:5557"),
+        (ipv6_first, "fd00::9", "tcp://10.0.0.1:5557"),
+        (&["fd00::1"], "0.0.0.0", "tcp://[fd00::1]:5557"),
+    ] {
+        let mut pod = pod("p", "10.0.0.1");
+        pod.addresses = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
+        let id = only(&found(vec![pod.clone()])).spec.id.to_string();
+        let facts = EngineFacts {
+            publishers: vec![RankPorts {
+                rank: 0,
+                publish: 5557,
+                replay: None,
+                bound: bound.parse().unwrap(),
+            }],
+            ..EngineFacts::default()
+        };
+        let known = [(id, facts)].into();
+        let found = evaluate(&seen(vec![pod]), &known, &settings(), GapPolicy::Purge);
+        assert_eq!(only(&found).streams[0].endpoint, endpoint, "{bound}");
+    }
 }
 
 fn service(called: &str, pods: &[&str]) -> (KubeService, Slice) {
@@ -668,8 +699,10 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
                 rank,
                 publish: 7000 * rank,
                 replay: Some(rank),
+                bound: ANY_IPV4,
             })
             .into(),
+        has_port_per_rank: false,
     };
     let reported = with([(id.clone(), answer.clone())].into());
     assert_eq!(EngineFacts::from_worker(only(&reported)), Some(answer));

@@ -6,9 +6,13 @@
 //! worker would be redefined from the pod's command line, and could lose its indexed blocks.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
 
 use kvindex_core::EngineKind;
+use kvindex_engines::workers::{RankRouting, WorkerDefinition};
 use kvindex_engines::{EngineAddress, EngineDescription, EventSocket};
+
+use super::addresses::ANY_IPV4;
 
 /// The event ports of one rank. They are `u32`, so that validating the definition detects a port
 /// above 65535.
@@ -17,6 +21,8 @@ pub(crate) struct RankPorts {
     pub(crate) rank: u32,
     pub(crate) publish: u32,
     pub(crate) replay: Option<u32>,
+    /// The address that the rank binds, which is usually [`ANY_IPV4`].
+    pub(crate) bound: IpAddr,
 }
 
 impl RankPorts {
@@ -26,12 +32,10 @@ impl RankPorts {
             rank: self.rank.saturating_add(offset),
             publish: self.publish.saturating_add(offset),
             replay: self.replay.map(|port| port.saturating_add(offset)),
+            ..self
         }
     }
 }
-
-use kvindex_engines::workers::WorkerDefinition;
-use kvindex_net::Endpoint;
 
 /// Maps each worker id to the settings that its engine last reported.
 pub type KnownFacts = BTreeMap<String, EngineFacts>;
@@ -46,24 +50,26 @@ pub struct EngineFacts {
     pub(crate) role: Option<String>,
     /// The ranks that requests to the engine's address reach.
     pub(crate) ranks: Option<Vec<u32>>,
-    /// The ports of the ranks that publish on the engine's host or on a wildcard address.
+    /// The ports of the ranks that publish on the engine's machine. A rank that names an IP address
+    /// is included, because that may be another address of its pod.
     pub(crate) publishers: Vec<RankPorts>,
+    /// Whether each rank has an HTTP port of its own. Only SGLang reports that.
+    pub(crate) has_port_per_rank: bool,
 }
 
 impl EngineFacts {
     /// Extracts the facts from the `description` reported by `engine`.
     pub fn from_description(description: &EngineDescription, engine: &EngineAddress) -> Self {
-        let port = |socket: &Option<EventSocket>| {
-            socket
-                .as_ref()
-                .filter(|socket| socket.endpoint(engine).is_some())
-                .map(|socket| socket.port.into())
-        };
-        let publishers = description.local_publishers(engine).filter_map(|source| {
+        let may_be_in_pod =
+            |socket: &&EventSocket| socket.ip.is_some() || socket.endpoint(engine).is_some();
+        let publishers = description.sources_on_first_machine().filter_map(|source| {
+            let publisher = source.publisher.as_ref().filter(may_be_in_pod)?;
+            let replay = source.replay.as_ref().filter(may_be_in_pod);
             Some(RankPorts {
                 rank: source.rank,
-                publish: port(&source.publisher)?,
-                replay: port(&source.replay),
+                publish: publisher.port.into(),
+                replay: replay.map(|socket| socket.port.into()),
+                bound: publisher.ip.unwrap_or(ANY_IPV4),
             })
         });
         Self {
@@ -72,8 +78,16 @@ impl EngineFacts {
             model: description.models.model_name().map(str::to_owned),
             role: description.role.map(|role| role.name().to_owned()),
             ranks: description.ranks.clone(),
+            has_port_per_rank: description.has_port_per_rank,
             publishers: publishers.collect(),
         }
+    }
+
+    /// Drops the publishers that name an address which the pod does not have.
+    pub(crate) fn within_pod(mut self, addresses: &[IpAddr]) -> Self {
+        self.publishers
+            .retain(|ports| ports.bound.is_unspecified() || addresses.contains(&ports.bound));
+        self
     }
 
     /// Returns true if the server was identified as vLLM or SGLang. The version is required because
@@ -89,16 +103,18 @@ impl EngineFacts {
         if spec.engine_version.is_none() && spec.engine != EngineKind::Other {
             return None;
         }
-        let port = |endpoint: &str| match Endpoint::parse(endpoint) {
-            Ok(Endpoint::Tcp { port, .. }) => Some(port.into()),
-            _ => None,
-        };
+        let socket = |endpoint: &str| EventSocket::parse(endpoint, 0);
         let publishers = worker.streams.iter().filter_map(|stream| {
-            let replay = stream.replay_endpoint.as_deref().and_then(port);
+            let publisher = socket(&stream.endpoint)?;
+            let replay = stream.replay_endpoint.as_deref().and_then(socket);
             Some(RankPorts {
                 rank: stream.dp_rank.0,
-                publish: port(&stream.endpoint)?,
-                replay,
+                publish: publisher.port.into(),
+                replay: replay.map(|socket| socket.port.into()),
+                bound: match publisher.ip {
+                    Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+                    _ => ANY_IPV4,
+                },
             })
         });
         Some(Self {
@@ -108,6 +124,8 @@ impl EngineFacts {
             role: spec.role.clone(),
             ranks: Some(worker.ranks().into_iter().map(|rank| rank.0).collect()),
             publishers: publishers.collect(),
+            has_port_per_rank: spec.engine == EngineKind::Sglang
+                && worker.rank_routing == RankRouting::PortPerRank,
         })
     }
 }

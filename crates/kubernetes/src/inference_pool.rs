@@ -6,7 +6,6 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
-use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, ResourceExt};
@@ -16,6 +15,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::labels::LLM_D_LABEL;
+use crate::objectives;
 use crate::proxies::{self, PROXY_ROLE};
 
 /// The role labels of llm-d and InferNex. These and the group label apply only if the pod is not
@@ -28,10 +28,6 @@ const ACTIVE_PORTS: [&str; 2] = [
     "llm-d.ai/active-ports",
     "inference.networking.k8s.io/active-ports",
 ];
-/// The API groups that define `InferenceObjective`: the Gateway API's and llm-d's. If two
-/// objectives share a name, the later group wins.
-const OBJECTIVE_GROUPS: [&str; 2] = ["inference.networking.x-k8s.io", "llm-d.ai"];
-const OBJECTIVE_VERSION: &str = "v1alpha2";
 
 /// A ready pod of an `InferencePool` that serves requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,41 +105,31 @@ impl InferencePool {
         &'a self,
         update: &'a (dyn Fn(BTreeMap<String, i32>) + Sync),
     ) -> BoxFuture<'a, ()> {
-        Box::pin(async move {
-            let mut stores = Vec::new();
-            let mut watches = Vec::new();
-            let (namespace, pool) = self.namespace_and_name();
-            for group in OBJECTIVE_GROUPS {
-                let gvk = GroupVersionKind::gvk(group, OBJECTIVE_VERSION, "InferenceObjective");
-                let kind = ApiResource::from_gvk(&gvk);
-                let api =
-                    Api::<DynamicObject>::namespaced_with(self.client.clone(), namespace, &kind);
-                let writer = Writer::<DynamicObject>::new(kind);
-                stores.push(writer.as_reader());
-                let events = watcher::watcher(api, watcher::Config::default()).default_backoff();
-                watches.push(events.reflect(writer).boxed());
-            }
-            let mut events = stream::select_all(watches);
-            while let Some(event) = events.next().await {
-                match event {
-                    Ok(Event::Init | Event::InitApply(_)) => {}
-                    Ok(_) => {
-                        let objectives = stores.iter().flat_map(reflector::Store::state);
-                        let pool_priorities =
-                            objectives.filter_map(|objective| objective_priority(&objective, pool));
-                        update(pool_priorities.collect());
-                    }
-                    // `InferenceObjective` is not installed in this API group.
-                    Err(watcher::Error::InitialListFailed(kube::Error::Api(status)))
-                        if status.code == 404 => {}
-                    Err(error) => tracing::warn!(
-                        pool,
-                        %error,
-                        "cannot watch InferenceObjectives; keeping the known priorities and retrying"
-                    ),
-                }
-            }
-        })
+        let (namespace, name) = self.namespace_and_name();
+        let labels = self.watch_pool().filter_map(|pool| {
+            let labels = pool.ok().map(|pool| pool.map(|pool| pool.labels().clone()));
+            std::future::ready(labels)
+        });
+        let labels = labels.boxed();
+        Box::pin(objectives::watch(
+            &self.client,
+            namespace,
+            name,
+            labels,
+            update,
+        ))
+    }
+
+    /// Returns the pool's object after each change; `None` while it does not exist.
+    fn watch_pool(&self) -> BoxStream<'static, watcher::Result<Option<DynamicObject>>> {
+        let (namespace, name) = self.namespace_and_name();
+        let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
+            "inference.networking.k8s.io",
+            "v1",
+            "InferencePool",
+        ));
+        let pools = Api::<DynamicObject>::namespaced_with(self.client.clone(), namespace, &kind);
+        watcher::watch_object(pools, name).default_backoff().boxed()
     }
 
     /// Calls `update` with the ready pods after every change. Runs forever.
@@ -151,14 +137,8 @@ impl InferencePool {
         Box::pin(async move {
             let client = &self.client;
             let pool = self.name.as_str();
-            let (namespace, name) = self.namespace_and_name();
-            let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
-                "inference.networking.k8s.io",
-                "v1",
-                "InferencePool",
-            ));
-            let pools = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
-            let mut pools = watcher::watch_object(pools, name).default_backoff().boxed();
+            let (namespace, _) = self.namespace_and_name();
+            let mut pools = self.watch_pool();
             let mut current = None;
             let mut pods = stream::pending().boxed();
             loop {
@@ -184,16 +164,6 @@ impl InferencePool {
             }
         })
     }
-}
-
-/// Returns the name and the priority of an objective, if it belongs to `pool` and has one.
-fn objective_priority(objective: &DynamicObject, pool: &str) -> Option<(String, i32)> {
-    let spec = &objective.data["spec"];
-    if spec["poolRef"]["name"] != pool {
-        return None;
-    }
-    let priority = spec["priority"].as_i64()?.try_into().ok()?;
-    Some((objective.name_any(), priority))
 }
 
 fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>> {

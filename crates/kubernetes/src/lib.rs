@@ -24,6 +24,7 @@ mod labels;
 mod leaders;
 mod mooncake;
 mod nearest;
+mod objectives;
 mod objects;
 mod plan;
 mod probe;

@@ -8,6 +8,7 @@
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_engines::workers::RankRouting;
 
+use super::addresses::ANY_IPV4;
 use super::command_line::{NoEvents, RankLayout};
 use super::engine_pod::EnginePod;
 use super::facts::{EngineFacts, RankPorts};
@@ -118,19 +119,21 @@ fn matches_declared_port(declared: u16, first: &RankPorts) -> bool {
 /// Derives the event ports of the pod's first rank from its declared ports and its command line, or
 /// returns the reason why there are none.
 fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, NoEvents> {
-    let at_rank = |publish: u16, replay: Option<u16>| {
-        RankPorts {
-            rank: 0,
-            publish: publish.into(),
-            replay: replay.map(u32::from),
-        }
-        .plus(rank)
-    };
     let events = match pod.flags() {
         Some(flags) => flags.events.clone(),
         None => Err(NoEvents::UndeclaredPort {
             port_name: pod.config.ports.publish.to_string(),
         }),
+    };
+    let bound = events.as_ref().map_or(ANY_IPV4, |events| events.bound);
+    let at_rank = |publish: u16, replay: Option<u16>| {
+        RankPorts {
+            rank: 0,
+            publish: publish.into(),
+            replay: replay.map(u32::from),
+            bound,
+        }
+        .plus(rank)
     };
     let replay =
         declared_replay_port(pod).or(events.as_ref().ok().and_then(|events| events.replay));

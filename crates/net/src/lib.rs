@@ -9,7 +9,8 @@
 //! - To call a kvindex server, use [`kvindex-client`](https://docs.rs/kvindex-client).
 //!
 //! The crate parses addresses, listens, connects, tracks the state of paths to other nodes, parses
-//! metrics scrapes and supervises background tasks. The default feature `http` adds the HTTP server
+//! metrics scrapes, reads text files and supervises
+//! background tasks. The default feature `http` adds the HTTP server
 //! and client, with TLS and connection limits, but not the services behind them.
 
 mod address;
@@ -30,6 +31,7 @@ mod refused_files;
 mod remote;
 mod renewable;
 mod tasks;
+mod text_files;
 #[cfg(feature = "trace")]
 pub mod trace;
 
@@ -51,3 +53,4 @@ pub use refused_files::RefusedFiles;
 pub use remote::{Http2Settings, Remote, enable_keepalive};
 pub use renewable::Renewable;
 pub use tasks::{CaughtPanic, TaskFailure, Tasks, catch_panic, panic_message};
+pub use text_files::{MAX_CREDENTIAL_BYTES, decode_text, read_pem_file, read_text, read_text_file};

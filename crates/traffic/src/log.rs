@@ -221,6 +221,30 @@ impl TrafficLog {
         steps.any(|(_, counts)| counts.requests.all > 0)
     }
 
+    /// Returns the figures of a window, without steps if nothing has happened in it.
+    #[must_use]
+    pub fn compact_series(&self, window: Window) -> v1::TrafficSeries {
+        let mut waiting = None;
+        for (_, counts) in self.steps.within(window) {
+            let is_idle = counts.requests.all == 0
+                && counts.queries.times.count() == 0
+                && counts.engine_tokens.prompt == 0
+                && counts.waiting.unwrap_or(0) == 0;
+            if !is_idle {
+                return self.series(window);
+            }
+            waiting = waiting.max(counts.waiting);
+        }
+        v1::TrafficSeries {
+            summary: Some(v1::TrafficFigures {
+                waiting,
+                ..v1::TrafficFigures::default()
+            }),
+            waiting_now: self.waiting_now,
+            ..v1::TrafficSeries::default()
+        }
+    }
+
     /// Returns the figures of a window.
     #[must_use]
     pub fn series(&self, window: Window) -> v1::TrafficSeries {

@@ -78,7 +78,7 @@ picker:
   replicaCount: 2
   inferencePool:
     name: ""                # in the release's namespace
-    selector: {}            # labels of the engines' pods; if set, the chart creates the pool
+    selector: {}            # labels of the engines' pods; if set, the chart creates the pool, and discovers only these
     targetPorts: [8000]
     # With FailOpen and no picker, clients can name a source of KV. Do not use it with peer tiers or P/D connectors.
     failureMode: FailClose

@@ -3,6 +3,7 @@
 
 use anyhow::Context;
 use kvindex_client::v1;
+use kvindex_core::internal::EngineRole;
 use kvindex_demo::comparison::FleetSize;
 use kvindex_engines::EngineAddress;
 
@@ -81,7 +82,7 @@ fn check(worker: &v1::Worker, first: &v1::Worker) -> anyhow::Result<()> {
             printable::name(&worker.model)
         )));
     }
-    if let role @ ("prefill" | "decode") = worker.role() {
+    if let role @ ("prefill" | "decode") = EngineRole::from_label(worker.role.as_deref()).name() {
         return Err(failure::usage(format!(
             "{id} is a {role} engine, which round robin cannot use alone; list only engines that serve whole requests"
         )));

@@ -24,6 +24,13 @@ const BILLING_NOTE: &str =
 /// Maximum number of characters printed for a tool name. The APIs allow 64.
 const MAX_NAME_CHARS: usize = 64;
 
+/// A request has more parts than [`RequestPart`] lists.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "has too many tools and messages to compare; the limit is 4096, and fewer for very short ones"
+)]
+pub(super) struct TooManyParts;
+
 /// A request with its parts. Their hashes ignore the order of a message's keys, as chat templates do.
 pub(super) struct ComparedRequest {
     pub(super) body: RequestBody,
@@ -94,7 +101,15 @@ impl ComparedRequest {
         let request = PromptRequest::read(api, &body, EngineKind::Vllm)?;
         let parts = Arc::clone(&request.outline.parts);
         let Some(last) = parts.last() else {
-            return Err(anyhow!("has no tools and messages, or too many to compare"));
+            let lists = json.fields().filter(|(name, _)| has_prompt(name));
+            if lists
+                .map(|(_, list)| list.items().len())
+                .any(|items| items > 0)
+                && !matches!(api, Api::Completions)
+            {
+                return Err(TooManyParts.into());
+            }
+            return Err(anyhow!("has no tools and messages"));
         };
         let has_messages = matches!(api, Api::Chat | Api::Messages | Api::Responses);
         let has_token_ids = !has_messages && last.json(&body).starts_with('[');

@@ -22,6 +22,7 @@ use crate::paint::OutputStyle;
 use crate::prompt::{
     self, FilterArgs, PromptArgs, PromptConverter, PromptInput, QueryPrompt, WithEstimate,
 };
+use crate::workers::names::candidates;
 use crate::wrap::wrapped;
 use crate::{failure, output, printable, tables};
 use excerpt::Excerpt;
@@ -260,7 +261,7 @@ async fn explain(
     let request = v1::ExplainRequest {
         prompt: Some(prompt),
         labels: filter.labels(),
-        candidates: filter.candidates,
+        candidates: candidates(client, args.server.address(), &filter.candidates).await?,
         role: filter.role,
         pd_group: filter.group,
         tier: filter.tier,

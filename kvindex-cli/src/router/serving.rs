@@ -68,7 +68,7 @@ pub(super) struct RouterServeArgs {
     allow_origins: AllowedOrigins,
     /// Comma-separated public host names to accept on a loopback address, such as a reverse proxy's
     /// name
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = crate::units::list_item)]
     allow_hosts: Vec<String>,
     /// Abort an engine's started responses if it generates nothing for this long while its peers
     /// make progress
@@ -241,7 +241,11 @@ pub(super) fn run(
 ) -> anyhow::Result<()> {
     args.check()?;
     let mut log = args.gateway.log_config(format);
-    if log.filter.split(',').any(|directive| directive == "info") {
+    if log
+        .filter
+        .split(',')
+        .any(|directive| directive.trim().eq_ignore_ascii_case("info"))
+    {
         // Prepend the defaults, so that the user's own directives override them.
         log.filter = format!("{QUIET_NODE},{}", log.filter);
     }

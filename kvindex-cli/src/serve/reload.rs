@@ -3,6 +3,7 @@
 
 use kvindex_net::FileWatcher;
 use kvindex_server::RunningApp;
+use kvindex_server::config::read_config_file;
 use kvindex_server::config::{ConfigChanges, LiveConfig};
 use kvindex_server::node::Metrics;
 use tokio::signal::unix::Signal;
@@ -31,7 +32,7 @@ impl<'a> Reload<'a> {
     /// Watches the file. Never returns.
     pub(crate) async fn run(self, mut hang_up: Signal) {
         let file = self.source.file.clone();
-        let read = move || std::fs::read(file.as_deref()?).ok();
+        let read = move || read_config_file(file.as_deref()?).ok();
         let mut seen = read();
         let mut watcher = FileWatcher::new(seen.clone(), read.clone());
         loop {

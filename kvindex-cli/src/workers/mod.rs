@@ -1,9 +1,10 @@
 //! `kvindex workers`, `register`, `unregister`, `drain`, `undrain` and `clear`.
 
+pub(crate) mod names;
 mod restore;
 
 use clap::Args;
-use kvindex_client::{CallError, v1};
+use kvindex_client::{CallError, Client, v1};
 use std::process::ExitCode;
 
 use crate::connect::{ServerArgs, with_client};
@@ -14,6 +15,7 @@ use crate::prompt::parse_label;
 use crate::transfer_args::KvTransferArgs;
 use crate::units::counted;
 use crate::{cluster, engine_address, failure, output, printable, tables};
+use names::WorkerNames;
 
 /// List registered workers and their event streams.
 #[derive(Debug, Args)]
@@ -113,10 +115,27 @@ pub(crate) struct RegisterArgs {
 /// Names one worker.
 #[derive(Debug, Args)]
 pub(crate) struct OneWorkerArgs {
-    /// ID of the worker
-    worker_id: String,
+    /// ID of the worker, its address, or the name of its pod
+    worker: String,
     #[command(flatten)]
     server: ServerArgs,
+}
+
+impl OneWorkerArgs {
+    /// Makes a call with the worker's id. Returns the id and the call's result.
+    fn call<T>(
+        &self,
+        call: impl AsyncFnOnce(&Client, &str) -> Result<T, CallError>,
+    ) -> anyhow::Result<(String, T)> {
+        let server = self.server.address();
+        with_client(&self.server, async |client| {
+            let workers = WorkerNames::read(&client, server).await?;
+            let id = workers.only_id(&self.worker)?;
+            let result = call(&client, &id).await;
+            let result = result.map_err(|error| failure::from_call(server, error))?;
+            Ok((printable::name(&id).to_string(), result))
+        })
+    }
 }
 
 pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode> {
@@ -287,13 +306,9 @@ pub(crate) fn drain(
     change: DrainChange,
     format: Output,
 ) -> anyhow::Result<ExitCode> {
-    let worker = args.worker_id.as_str();
-    let changed = with_client(&args.server, async |client| {
-        let result = match change {
-            DrainChange::Drain => client.drain(worker).await,
-            DrainChange::Undrain => client.undrain(worker).await,
-        };
-        result.map_err(|error| failure::from_call(args.server.address(), error))
+    let (worker, changed) = args.call(async |client, id| match change {
+        DrainChange::Drain => client.drain(id).await,
+        DrainChange::Undrain => client.undrain(id).await,
     })?;
     let outcome = match (change, changed) {
         (DrainChange::Drain, true) => "drained",
@@ -309,31 +324,22 @@ pub(crate) fn drain(
 }
 
 pub(crate) fn unregister(args: &OneWorkerArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let removed = with_client(&args.server, async |client| {
-        let result = client.unregister(args.worker_id.as_str()).await;
-        result.map_err(|error| failure::from_call(args.server.address(), error))
-    })?;
+    let (worker, removed) = args.call(async |client, id| client.unregister(id).await)?;
     match format {
         Output::Json => output::json_line(&v1::UnregisterResponse { removed })?,
-        Output::Table if removed => output::line(&format!("{}: removed", args.worker_id))?,
-        Output::Table => output::line(&format!("{}: was not registered", args.worker_id))?,
+        Output::Table if removed => output::line(&format!("{worker}: removed"))?,
+        Output::Table => output::line(&format!("{worker}: was not registered"))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn clear(args: &OneWorkerArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let blocks = with_client(&args.server, async |client| {
-        client
-            .clear(args.worker_id.as_str())
-            .await
-            .map_err(|error| failure::from_call(args.server.address(), error))
-    })?;
+    let (worker, blocks) = args.call(async |client, id| client.clear(id).await)?;
     match format {
         Output::Json => output::json_line(&v1::ClearResponse { blocks })?,
         Output::Table => {
             output::line(&format!(
-                "{}: {} removed from the index",
-                args.worker_id,
+                "{worker}: {} removed from the index",
                 counted(blocks, "block")
             ))?;
         }

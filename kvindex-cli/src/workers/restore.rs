@@ -2,6 +2,7 @@
 //! `kvindex workers --output json`.
 
 use anyhow::Context;
+use futures_util::{StreamExt, stream};
 use kvindex_client::{CallError, Client, v1};
 use kvindex_engines::workers::{EngineField, KvProperty};
 use kvindex_server::check_registration;
@@ -15,6 +16,8 @@ use crate::output::Output;
 use crate::{failure, printable, prompt};
 
 const BACKUP_COMMAND: &str = "`kvindex workers --output json`";
+/// Concurrent registrations. Each waits for its engine and for a write to the log.
+const CALLS_IN_FLIGHT: usize = 16;
 
 /// A worker to restore.
 #[derive(Debug)]
@@ -49,8 +52,11 @@ pub(super) fn run(
     }
     let errors = with_client(server, async |client| {
         let mut errors = Vec::new();
-        for worker in &saved {
-            match worker.restore(&client).await {
+        let calls = saved.iter().map(|worker| worker.restore(&client));
+        let results = stream::iter(calls).buffered(CALLS_IN_FLIGHT);
+        let mut results = stream::iter(&saved).zip(results);
+        while let Some((worker, result)) = results.next().await {
+            match result {
                 Ok(response) => print_registration(&response, format)?,
                 // The error may be specific to this engine, so continue with the others.
                 Err(error @ CallError::Refused { .. }) => {

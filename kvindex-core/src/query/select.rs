@@ -24,7 +24,7 @@ pub(crate) fn selected<'a>(
         .iter()
         .map(|(key, value)| Attribute::Label(*key, *value));
     let single = [
-        filter.role.map(Attribute::Role),
+        filter.role.map(Attribute::role),
         filter.pd_group.map(Attribute::PdGroup),
     ];
     let mut words = model.words();

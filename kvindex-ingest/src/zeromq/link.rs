@@ -158,7 +158,7 @@ impl ZeroMqLink {
         self.name_check = None;
         if let Some(target) = self.target.take() {
             // libzmq may already have dropped the connection.
-            let _ = self.subscription.get().lock().disconnect(&target);
+            let _ = self.subscription.get().end_endpoint(&target);
         }
     }
 
@@ -175,9 +175,7 @@ impl ZeroMqLink {
         let misdirection = Pin::new(check).take_output()?;
         self.resolved.as_mut()?.forget_address();
         self.disconnect();
-        // libzmq discards the queued messages, except one that it has prefetched. It does not
-        // report this disconnect to the monitor.
-        while let Ok(Some(_)) = self.subscription.get().receive() {}
+        // libzmq does not report this disconnect to the monitor.
         self.peers = PublisherTracker::default();
         self.connection = ReconnectTracker::default();
         Some(LinkEvent::Misdirected(misdirection))
@@ -250,7 +248,7 @@ impl ZeroMqLink {
     /// but the port must be free when the worker is registered again.
     fn unbind(&self, bound: &str) -> zmq::Result<()> {
         let socket = self.subscription.get();
-        socket.lock().unbind(bound)?;
+        socket.end_endpoint(bound)?;
         let end = Instant::now() + UNBIND_TIMEOUT;
         while Instant::now() < end
             && !socket
@@ -424,7 +422,7 @@ mod tests {
 
     /// A publisher with a context of its own, so that dropping it closes its connections at once.
     struct Publisher {
-        _socket: zmq::Socket,
+        socket: zmq::Socket,
         _context: zmq::Context,
         endpoint: String,
     }
@@ -436,7 +434,7 @@ mod tests {
         socket.bind("tcp://127.0.0.1:*").unwrap();
         let endpoint = socket.get_last_endpoint().unwrap().unwrap();
         Publisher {
-            _socket: socket,
+            socket,
             _context: context,
             endpoint,
         }
@@ -568,8 +566,8 @@ mod tests {
 
         let misdirected = LinkEvent::Misdirected(Misdirection::WrongPublisher);
         wait::until("the link disconnects", async || {
-            wrong.send("unread", 0).unwrap();
-            // Polling makes libzmq prefetch a message.
+            wrong.send_multipart(["in", "three", "parts"], 0).unwrap();
+            // Polling makes libzmq prefetch the first part of a message.
             std::future::poll_fn(|context| link.poll_ready(context, Interest::Live)).now_or_never();
             link.take_events(0).unwrap().contains(&misdirected)
         })
@@ -588,6 +586,30 @@ mod tests {
         })
         .await;
         assert_eq!(link.target, Some(right.endpoint));
+    }
+
+    #[tokio::test]
+    async fn link_reconnects_while_a_message_is_half_read() {
+        let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
+        let publishers = [publisher(), publisher()];
+        let source = Subscription::new(&worker, publishers[0].endpoint.clone());
+        let context = zeromq.contexts.lock().acquire().unwrap();
+        let endpoint = Endpoint::parse(&source.endpoint).unwrap();
+        let socket =
+            AsyncSocket::new(open_subscriber(&context, &source, &endpoint).unwrap()).unwrap();
+        let mut link = ZeroMqLink::open(context, socket, &source, &endpoint).unwrap();
+        for round in 0..200 {
+            wait::until("libzmq prefetches a first part", async || {
+                let current = &publishers[round % 2].socket;
+                current.send_multipart(["in", "three", "parts"], 0).unwrap();
+                let events = link.subscription.get().lock().get_events().unwrap();
+                events.contains(zmq::POLLIN)
+            })
+            .await;
+            link.connect(&publishers[(round + 1) % 2].endpoint).unwrap();
+            assert!(matches!(link.next_message(), Ok(LiveMessage::WouldBlock)));
+        }
     }
 
     /// Regression test for a bug found by the soak test: after many engines had come and gone, a

@@ -46,14 +46,6 @@ pub enum AccessError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The file is too large.
-    #[error("access.file: {path} has {bytes} bytes, the limit is {MAX_FILE_BYTES}")]
-    TooLarge {
-        /// Path of the file.
-        path: PathBuf,
-        /// Size of the file in bytes.
-        bytes: u64,
-    },
     /// The file is not valid TOML, or contains an unknown field or a value of the wrong type.
     #[error("access.file: {0}")]
     Malformed(String),

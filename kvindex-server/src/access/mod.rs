@@ -277,20 +277,13 @@ impl Access {
     }
 }
 
-/// Reads the access file, unless it is larger than [`file::MAX_FILE_BYTES`].
-fn read(path: &Path) -> Result<String, AccessError> {
-    let unreadable = |source| AccessError::Unreadable {
+/// Returns the text of the access file.
+pub(crate) fn read(path: &Path) -> Result<String, AccessError> {
+    let text = kvindex_net::read_text_file(path, file::MAX_FILE_BYTES);
+    text.map_err(|source| AccessError::Unreadable {
         path: path.into(),
         source,
-    };
-    let bytes = std::fs::metadata(path).map_err(unreadable)?.len();
-    if bytes > file::MAX_FILE_BYTES {
-        return Err(AccessError::TooLarge {
-            path: path.into(),
-            bytes,
-        });
-    }
-    std::fs::read_to_string(path).map_err(unreadable)
+    })
 }
 
 #[cfg(test)]

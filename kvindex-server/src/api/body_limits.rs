@@ -21,6 +21,7 @@ use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
+use super::call::Method;
 use super::error::ApiError;
 use crate::access::{CallBudget, LONG_WORK, MAX_UPLOAD_IN_TURN, Resource, ShareExceeded};
 use kvindex_net::size_hint_with;
@@ -77,10 +78,19 @@ pub(super) struct LimitedRequestBody {
     deadline: Option<Pin<Box<Sleep>>>,
     /// Timer for [`MAX_UPLOAD_IN_TURN`], started by the first such read of the call itself.
     turn_deadline: Option<Pin<Box<Sleep>>>,
+    /// Whether a long body must still be handed off: true for gRPC, until the body has ended. tonic
+    /// decodes a message before any handler runs, whereas the reader of a JSON body moves its call
+    /// itself.
+    awaits_hand_off: bool,
 }
 
 impl LimitedRequestBody {
-    pub(super) fn new(body: Body, budget: &Arc<CallBudget>, timeout: Duration) -> Self {
+    pub(super) fn new(
+        method: Method,
+        body: Body,
+        budget: &Arc<CallBudget>,
+        timeout: Duration,
+    ) -> Self {
         Self {
             body,
             budget: Arc::clone(budget),
@@ -89,6 +99,7 @@ impl LimitedRequestBody {
             timeout,
             deadline: None,
             turn_deadline: None,
+            awaits_hand_off: method.is_grpc,
         }
     }
 
@@ -129,12 +140,25 @@ impl LimitedRequestBody {
         let taken = self.budget.take(Resource::RequestBytes, bytes);
         taken.map_err(|exceeded| axum::Error::new(Status::from(ApiError::from(exceeded))))?;
         self.received_bytes += bytes;
-        if self.received_bytes > LONG_WORK {
-            // Mark the call as long, which moves it off the runtime's threads. This must happen
-            // here, because tonic decodes the message before any handler runs.
-            self.budget.mark_long();
-        }
         Ok(())
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<PolledFrame> {
+        if self.awaits_hand_off && self.received_bytes > LONG_WORK {
+            // Receive the rest on the runtime, and then move the call. Each poll of a long call
+            // may start a thread, and a body takes a poll for each read from its socket.
+            while let Some(frame) = ready!(self.poll_receive(cx)) {
+                self.read_ahead.push_back(frame?);
+            }
+            self.awaits_hand_off = false;
+            self.budget.mark_long();
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        match self.read_ahead.pop_front() {
+            Some(frame) => Poll::Ready(Some(Ok(frame))),
+            None => self.poll_receive(cx),
+        }
     }
 }
 
@@ -161,11 +185,9 @@ impl HttpBody for LimitedRequestBody {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<PolledFrame> {
-        if let Some(frame) = self.read_ahead.pop_front() {
-            return Poll::Ready(Some(Ok(frame)));
-        }
-        let polled = self.poll_receive(cx);
+        let polled = self.poll_next(cx);
         if polled.is_pending()
+            && !self.budget.is_long()
             && poll_timer(&mut self.turn_deadline, MAX_UPLOAD_IN_TURN, cx).is_ready()
         {
             self.budget.end_turn();

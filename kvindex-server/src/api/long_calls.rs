@@ -1,9 +1,10 @@
 //! Keeps long calls off the async runtime's threads, which receive and answer the calls of all
 //! clients.
 //!
-//! A call becomes *long* when its body is large or it expects a lot of work, see
+//! A call becomes *long* when it has received a large body, or expects a lot of work, see
 //! [`CallBudget::expect_work`]. All its remaining steps then run on another thread, including the
-//! decoding and encoding inside libraries.
+//! decoding and encoding inside libraries. Each of these steps may start a thread, which keeps
+//! freed memory, so a call must not become long while it still reads its body.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -52,7 +52,7 @@ impl Api {
                 models.push(v1::ModelTraffic {
                     tenant: key.tenant,
                     model,
-                    series: Some(model_counts.log.series(window)),
+                    series: Some(model_counts.log.compact_series(window)),
                     engines,
                 });
             }

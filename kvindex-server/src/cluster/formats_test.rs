@@ -294,6 +294,7 @@ fn scrape() -> AgedScrape {
     };
     AgedScrape {
         scrape: TargetScrape {
+            cost: Duration::ZERO,
             id: 6,
             target,
             worker: worker(),

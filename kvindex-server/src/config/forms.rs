@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Span, SpanRelativeTo};
 use serde_json::{Value, json};
 
 use kvindex_net::HostPort;
@@ -215,13 +215,10 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 fn bytes(text: &str) -> Option<u64> {
-    if text == "0" {
-        return Some(0);
-    }
-    let (number, unit) = UNITS
-        .iter()
-        .find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
-    number.trim_end().parse::<u64>().ok()?.checked_mul(*unit)
+    // A bare number could also mean MiB or GiB.
+    let has_unit = text == "0" || text.contains(char::is_alphabetic);
+    let size: bytesize::ByteSize = text.parse().ok()?;
+    has_unit.then_some(size.as_u64())
 }
 
 impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
@@ -245,7 +242,7 @@ impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
     }
 
     fn schema(&self) -> Value {
-        json!({"type": "string", "pattern": "^(0|[0-9]+([kMGT]?B|[KMGT]iB))$"})
+        json!({"type": "string", "pattern": "^(0|[0-9.]+ ?([Bb]|[KMGTkmgt][Ii]?[Bb]?))$"})
     }
 }
 
@@ -263,7 +260,9 @@ impl ValueSyntax<Duration> for Time {
         let to = Duration::from_millis(*self.0.end());
         let text = if text == "0" { "0s" } else { text };
         let read = text
-            .parse::<SignedDuration>()
+            .trim()
+            .parse::<Span>()
+            .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
             .ok()
             .and_then(|read| Duration::try_from(read).ok());
         read.filter(|read| (from..=to).contains(read))
@@ -286,7 +285,7 @@ impl ValueSyntax<Duration> for Time {
     }
 
     fn schema(&self) -> Value {
-        json!({"type": "string", "pattern": "^(0|[0-9]+(ms|s|m|h))$"})
+        json!({"type": "string", "pattern": "^(0|([0-9.]+ ?[a-z]+ ?)+)$"})
     }
 }
 
@@ -452,6 +451,10 @@ mod tests {
             ("12GiB", 12 << 30, "12GiB"),
             ("1024 MiB", 1 << 30, "1GiB"),
             ("100MB", 100_000_000, "100MB"),
+            ("2Gi", 2 << 30, "2GiB"),
+            ("1.5GiB", 3 << 29, "1536MiB"),
+            ("12gib", 12 << 30, "12GiB"),
+            ("3G", 3_000_000_000, "3GB"),
             ("1025B", 1025, "1025B"),
             ("0", 0, "0"),
         ] {
@@ -460,9 +463,8 @@ mod tests {
         }
         for text in [
             "4096",
-            "1.5GiB",
-            "12Gi",
-            "12gib",
+            "1.5",
+            "12GiBs",
             "GiB",
             "-1GiB",
             "1B",
@@ -480,6 +482,10 @@ mod tests {
 
     #[test]
     fn durations_need_a_unit_and_are_printed_exactly() {
+        for (text, seconds) in [("1d", 86_400), ("1.5h", 5_400), ("2 minutes", 120)] {
+            let parsed = parse_duration(text, 0..=u64::MAX);
+            assert_eq!(parsed, Ok(Duration::from_secs(seconds)), "{text}");
+        }
         for (text, millis, printed) in [
             ("500ms", 500, "500ms"),
             ("10s", 10_000, "10s"),

@@ -63,13 +63,22 @@ pub struct Reader {
     file: String,
 }
 
+/// Returns the text of a configuration file.
+///
+/// # Errors
+/// Returns an error if the file cannot be read, is no text, or exceeds 16 MiB, which hold over
+/// 50,000 workers.
+pub fn read_config_file(path: &Path) -> std::io::Result<String> {
+    kvindex_net::read_text_file(path, 16 << 20)
+}
+
 impl Reader {
     /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are
     /// ignored.
     fn gather<S>(file: Option<&Path>, flags: &Flags<S>) -> Result<Self, ConfigError> {
         let mut reader = Self::default();
         if let Some(path) = file {
-            let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
+            let text = read_config_file(path).map_err(|source| ConfigError::Unreadable {
                 path: path.into(),
                 source,
             })?;

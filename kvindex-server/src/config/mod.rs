@@ -46,6 +46,7 @@ pub(crate) use limits::RemoteAccess;
 pub use limits::{AccessConfig, ApiLimits};
 pub use live::{ConfigChanges, LiveConfig};
 use load::Reader;
+pub use load::read_config_file;
 pub use memory::{MemoryLimit, PlannedMemory};
 pub use pools::PoolConfig;
 pub(crate) use pools::{HASH_PLACEHOLDER, KeyTemplates, MASTER_PORT, PoolKeyForm, PoolKeys};

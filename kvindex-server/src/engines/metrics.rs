@@ -149,6 +149,7 @@ mod tests {
     fn exported(metrics: EngineMetrics, role: EngineRole) -> Vec<String> {
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m\"");
         let scrape = TargetScrape {
+            cost: std::time::Duration::ZERO,
             id: 0,
             target: ScrapeTarget::new(&worker, "a:1".into()),
             worker: worker.id.clone(),

@@ -26,7 +26,10 @@ use std::time::Duration;
 use crate::config::{Config, DescriptorBudget};
 pub(crate) use connections::ConnectionOpener;
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
-use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, ServerTrust, Tasks};
+use kvindex_net::{
+    ConnectionBudget, FileWatcher, MAX_CREDENTIAL_BYTES, NameOwner, ServerTrust, Tasks,
+    read_text_file,
+};
 pub(crate) use metrics::scrapes_registry;
 pub(crate) use poller::Poller;
 pub(crate) use scrapes::MetricsReader;
@@ -326,7 +329,8 @@ fn read_key(path: &Path) -> Result<HeaderMap, EngineKeyError> {
         path: path.into(),
         reason,
     };
-    let text = std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
+    let text =
+        read_text_file(path, MAX_CREDENTIAL_BYTES).map_err(|error| unusable(error.to_string()))?;
     let key = Some(text.trim()).filter(|key| !key.is_empty());
     let value = key.and_then(|key| HeaderValue::try_from(format!("Bearer {key}")).ok());
     let mut value =

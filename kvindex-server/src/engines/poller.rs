@@ -12,18 +12,18 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::replication::Role;
 use kvindex_core::{EngineKind, WorkerId};
-use kvindex_engines::{DESCRIBE_TIMEOUT, DescribeError, EngineAddress, ServedModels};
+use kvindex_engines::{DESCRIBE_TIMEOUT, DescribeError, EngineAddress, ScrapeReader, ServedModels};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use super::scrapes::{CHANGE_INTERVAL, READ_INTERVAL};
+use super::scrapes::CHANGE_INTERVAL;
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
-use crate::node::scrape_targets;
 use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, ScrapeTarget};
+use crate::node::{READ_INTERVAL, scrape_targets};
 use kvindex_engines::workers::{EndpointUsers, WorkerDefinition};
 
 /// Mean interval between requests for an engine's model names. Shorter than the idle timeout of
@@ -293,6 +293,12 @@ impl WorkerPoll<'_> {
         })
     }
 
+    fn scrape_cost(&self) -> Duration {
+        let target = ScrapeTarget::new(&self.worker.spec, self.address.authority.clone());
+        let scrape = self.poller.node.scrapes().get(&target);
+        scrape.map_or(Duration::ZERO, |scrape| scrape.cost)
+    }
+
     fn needs_description(&self, models: &ServedModels) -> bool {
         let may_gain_events =
             self.worker.lacks_events() && self.worker.spec.engine != EngineKind::Other;
@@ -303,6 +309,8 @@ impl WorkerPoll<'_> {
         } else {
             DESCRIBE_RETRY_INTERVAL
         };
+        // A description includes a scrape.
+        let interval = interval.max(ScrapeReader::Description.min_interval(self.scrape_cost()));
         let is_outdated =
             |at: Instant| at.elapsed() >= interval || self.may_have_restarted_since(at);
         // An event endpoint that several engines report may be left out of the worker's streams.

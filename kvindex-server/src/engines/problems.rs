@@ -56,7 +56,8 @@ pub(super) fn scrape_problem(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
         ),
         ScrapeOutcome::OverLimit(cause) | ScrapeOutcome::TimedOut(cause) => (
             cause.clone(),
-            "check that the address is that of an engine, and turn off metrics with many labels",
+            "check that the address is that of an engine. If vLLM has run many adapters, restart it: \
+             the series of vllm:lora_requests_info never shrink",
         ),
     };
     let message = format!("the node does not read the engine's load from /metrics: {cause}");

@@ -13,7 +13,7 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::NodeId;
-use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, ScrapedLoad};
+use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, ScrapeCost, ScrapedLoad};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,13 +25,11 @@ use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
 use crate::cluster::peers::statistics::fetch_scrapes;
 use crate::hits::{EngineCounters, EventProgress};
-use crate::node::{Node, ScrapeOutcome, ScrapeTarget, TargetScrape, scrape_targets};
+use crate::node::{Node, READ_INTERVAL, ScrapeOutcome, ScrapeTarget, TargetScrape, scrape_targets};
 use crate::schedule::{ModelKey, Schedulers};
 
-/// Time between two scrapes of a target.
-pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum scrape interval. The interval doubles while scrapes are too large or too slow, because
-/// each attempt is costly.
+/// The interval doubles up to this value while scrapes are too large or too slow, because each
+/// attempt is costly for the node.
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(8);
 /// Time limit for a scrape.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -149,7 +147,7 @@ impl MetricsReader {
                 pushing.push((ScrapeTarget::new(spec, address.clone()), spec.id.clone()));
             }
             for rank in ranks {
-                let own_port = worker.rank_address(rank);
+                let own_port = worker.rank_metrics_address(rank);
                 let target = ScrapeTarget::new(spec, own_port.unwrap_or_else(|| address.clone()));
                 add_ranks(&mut sources, target, &spec.id, 1);
             }
@@ -190,6 +188,7 @@ impl MetricsReader {
         let mut queue = CallQueue::Healthy;
         let mut interval = READ_INTERVAL;
         let mut watch = FreezeWatch::default();
+        let mut cost = ScrapeCost::default();
         loop {
             let turn = self
                 .engines
@@ -199,6 +198,16 @@ impl MetricsReader {
             let began = Instant::now();
             let mut outcome = self.read(target, source, &turn).await;
             drop(turn);
+            match outcome {
+                ScrapeOutcome::Read(_) | ScrapeOutcome::OverLimit(_) => {
+                    cost.record(began.elapsed())
+                }
+                // The engine may be frozen, or behind a firewall, so the time says nothing.
+                ScrapeOutcome::TimedOut(_) => {}
+                ScrapeOutcome::NoResponse | ScrapeOutcome::Refused(_) => {
+                    cost = ScrapeCost::default()
+                }
+            }
             if let ScrapeOutcome::Read(metrics) = &mut outcome {
                 let was_frozen = watch.is_frozen();
                 watch.record(SignsOfWork {
@@ -227,12 +236,12 @@ impl MetricsReader {
                 }
                 _ => READ_INTERVAL,
             };
-            let scrape = self
-                .node
-                .scrapes()
-                .store_own(target, &source.worker, outcome);
+            let scrape =
+                self.node
+                    .scrapes()
+                    .store_own(target, &source.worker, outcome, cost.estimate());
             self.apply(&scrape);
-            sleep_until(began + interval).await;
+            sleep_until(began + interval.max(scrape.pause())).await;
         }
     }
 

@@ -148,8 +148,8 @@ pub fn summary(counts: &HitCounts) -> String {
         // suggest them only if a router is in use.
         let is_routed = counts.hit_rate().is_some();
         if share >= MIN_TOKEN_SHARE && is_routed && !has_pulls(counts) {
-            text +=
-                " vLLM engines with a peer tier can pull such tokens instead of computing them.";
+            text += " vLLM engines with a peer tier can pull such tokens instead of computing them, unless the requests \
+                 score their prompts: with `prompt_logprobs`, an engine reads no cache.";
         }
     }
     let unmeasured = counts.unmeasured_share();
@@ -577,7 +577,8 @@ fn remedy_without_match(reason: &str) -> &'static str {
              SGLang, `kvindex doctor` prints the engine command that publishes them."
         }
         Some(BlindReason::NoRenderRoute) => {
-            "The engines do not give the token ids of this API. Start vLLM with --enable-scale-out."
+            "The engines do not give the token ids of this API. SGLang gives them only for chats and completions, and \
+             has no flag for more. vLLM gives them with --enable-scale-out."
         }
         Some(BlindReason::WrongTokenIds) => {
             "The engines' own counts show that the router's token ids are not their prompts, so it has paused \

@@ -32,6 +32,7 @@ mod transfers;
 mod trust;
 
 use arc_swap::ArcSwap;
+use kvindex_engines::NameListing;
 use kvindex_engines::workers::EndpointUsers;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
@@ -74,9 +75,10 @@ pub use query::{
 };
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub(crate) use scrapes::{
-    AgedScrape, ScrapeOutcome, ScrapeTarget, Scrapes, TargetScrape, scrape_targets,
+    AgedScrape, READ_INTERVAL, ScrapeOutcome, ScrapeTarget, Scrapes, TargetScrape, scrape_targets,
 };
 pub use self_check::NEVER_ANNOUNCED;
+use served::NamedModel;
 pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
@@ -332,20 +334,17 @@ impl Node {
         }
     }
 
-    /// Resolves an alias to the model whose engines serve it. Returns `None` if `name` is itself a
-    /// worker's model, or an alias of several models.
-    pub(crate) fn model_of_alias(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
-        self.reports
-            .model_of_alias(tenant, name)
-            .filter(|_| self.block_sizes(tenant, name).is_empty())
+    /// Resolves an alias or the name of a LoRA adapter as the engines do. Returns `None` if `name`
+    /// is itself a worker's model, or belongs to several models.
+    pub(crate) fn resolve_name(&self, tenant: &str, name: &str) -> Option<NamedModel> {
+        let named = self.reports.resolve_name(tenant, name)?;
+        self.block_sizes(tenant, name).is_empty().then_some(named)
     }
 
-    /// Resolves the name of a LoRA adapter to its base model. Returns `None` if `name` is also a
-    /// worker's model or an alias, or an adapter of several models.
-    pub(crate) fn model_of_adapter(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
-        self.reports
-            .model_of_adapter(tenant, name)
-            .filter(|_| self.block_sizes(tenant, name).is_empty())
+    /// Like [`Self::resolve_name`], but only for an alias of a base model.
+    pub(crate) fn model_of_alias(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+        let named = self.resolve_name(tenant, name)?;
+        (named.listing == NameListing::Model).then_some(named.model)
     }
 
     /// Returns the table to which ingest must report the status of each event stream. It feeds the

@@ -3,8 +3,8 @@
 //! written to the log.
 
 use kvindex_core::{WorkerId, WorkerSpec};
-use kvindex_engines::EngineMetrics;
 use kvindex_engines::workers::WorkerDefinition;
+use kvindex_engines::{EngineMetrics, ScrapeReader};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
@@ -13,8 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Age at which a scrape expires. It is this long because the engines of a very large tenant are
-/// scraped only every few seconds.
+/// Time between two scrapes of a target, unless they are costly for the engine.
+pub(crate) const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// Age at which a scrape expires, in addition to its pause. It is this long because the engines of
+/// a very large tenant are scraped only every few seconds.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// A metrics endpoint, shared by all workers of a model at one address.
@@ -35,10 +37,10 @@ impl ScrapeTarget {
     }
 }
 
-/// Returns a worker's scrape targets: one at its address, and one for each rank with its own port.
+/// Returns a worker's scrape targets: one at its address, and one for each rank with its own metrics.
 pub(crate) fn scrape_targets(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
     let ranks = worker.ranks().into_iter();
-    let rank_addresses = ranks.filter_map(|rank| worker.rank_address(rank));
+    let rank_addresses = ranks.filter_map(|rank| worker.rank_metrics_address(rank));
     let addresses = worker
         .spec
         .address
@@ -79,9 +81,17 @@ pub(crate) struct TargetScrape {
     /// One of the workers at the address.
     pub(crate) worker: WorkerId,
     pub(crate) outcome: ScrapeOutcome,
+    /// The estimated time that a scrape of this target costs the engine.
+    #[serde(default, skip_serializing_if = "Duration::is_zero")]
+    pub(crate) cost: Duration,
 }
 
 impl TargetScrape {
+    /// Returns the time after this scrape in which nobody should read the target again.
+    pub(crate) fn pause(&self) -> Duration {
+        ScrapeReader::SchedulingNode.min_interval(self.cost)
+    }
+
     pub(crate) fn metrics(&self) -> Option<&EngineMetrics> {
         match &self.outcome {
             ScrapeOutcome::Read(metrics) => Some(metrics),
@@ -170,6 +180,7 @@ impl Scrapes {
         target: &ScrapeTarget,
         worker: &WorkerId,
         outcome: ScrapeOutcome,
+        cost: Duration,
     ) -> Arc<TargetScrape> {
         let mut table = self.0.write();
         let scrape = Arc::new(TargetScrape {
@@ -177,6 +188,7 @@ impl Scrapes {
             target: target.clone(),
             worker: worker.clone(),
             outcome,
+            cost,
         });
         table.own_ids.end += 1;
         let stored = StoredScrape {
@@ -239,7 +251,8 @@ impl Scrapes {
     pub(crate) fn expire(&self, has_worker: impl Fn(&ScrapeTarget) -> bool) -> Vec<ScrapeTarget> {
         let mut expired = Vec::new();
         self.0.write().targets.retain(|target, stored| {
-            let is_kept = has_worker(target) && stored.taken_at.elapsed() < MAX_AGE;
+            let max_age = MAX_AGE.saturating_add(stored.scrape.pause());
+            let is_kept = has_worker(target) && stored.taken_at.elapsed() < max_age;
             if !is_kept {
                 expired.push(target.clone());
             }
@@ -257,7 +270,12 @@ mod tests {
     fn read(scrapes: &Scrapes, address: &str) -> Arc<TargetScrape> {
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
         let target = ScrapeTarget::new(&worker, address.into());
-        scrapes.store_own(&target, &worker.id, ScrapeOutcome::NoResponse)
+        scrapes.store_own(
+            &target,
+            &worker.id,
+            ScrapeOutcome::NoResponse,
+            Duration::ZERO,
+        )
     }
 
     #[tokio::test(start_paused = true)]

@@ -215,7 +215,7 @@ impl Node {
             let streams = self.followed_streams(&definition);
             progress.is_followed &= !streams.is_empty() && definition.unseen_ranks.is_empty();
             for stream in streams {
-                let own_address = definition.rank_address(stream.dp_rank);
+                let own_address = definition.rank_metrics_address(stream.dp_rank);
                 if own_address.is_some_and(|own| own != address) {
                     continue;
                 }

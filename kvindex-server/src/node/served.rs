@@ -1,8 +1,8 @@
 //! What the engines reported to this node, and the names of aliases and adapters derived from it.
 //! Each node polls the engines itself, so none of this is replicated or saved.
 
-use kvindex_core::{WorkerId, WorkerSpec};
-use kvindex_engines::{EngineDescription, ServedModels};
+use kvindex_core::{EngineKind, WorkerId, WorkerSpec};
+use kvindex_engines::{EngineDescription, EngineModel, NameListing, ServedModels};
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -73,6 +73,7 @@ impl EngineProblem {
 struct StoredReport {
     tenant: String,
     model: Arc<str>,
+    kind: EngineKind,
     report: Arc<EngineReport>,
     /// Why the worker's new definition from discovery or the configuration file was rejected.
     /// Cleared when the report changes, because the engine may have returned to its registered
@@ -81,51 +82,68 @@ struct StoredReport {
 }
 
 impl StoredReport {
-    fn served(&self) -> impl Iterator<Item = &ServedModels> {
+    /// Returns the names that lead to the worker's model besides its own, with their meanings.
+    fn other_names(&self) -> Vec<(String, NamedModel)> {
         // A discovered engine that is not registered has no model yet, to which a name could lead.
-        self.report.models.iter().filter(|_| !self.model.is_empty())
-    }
-
-    fn aliases(&self) -> impl Iterator<Item = &String> {
-        let names = self.served().flat_map(|models| &models.names);
-        names.filter(|name| ***name != *self.model)
-    }
-
-    fn adapters(&self) -> impl Iterator<Item = &String> {
-        self.served().flat_map(|models| &models.adapters)
+        if self.model.is_empty() || self.report.models.is_none() {
+            return Vec::new();
+        }
+        let engine = EngineModel {
+            indexed: Some(self.model.to_string()),
+            kind: self.kind,
+            served: self.report.models.clone(),
+        };
+        let mut names = Vec::new();
+        for name in engine.request_names() {
+            let resolved = engine.resolve(&name);
+            let meaning = NamedModel {
+                listing: resolved.listing,
+                model: Arc::clone(&self.model),
+                adapter: resolved.adapter.map(Arc::from),
+            };
+            if name != *self.model {
+                names.push((name, meaning));
+            }
+        }
+        names
     }
 }
 
-/// The models of the workers that serve a name, with the number of these workers.
-type ServingModels = BTreeMap<Arc<str>, usize>;
+/// The model and the adapter that a request's `model` stands for.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NamedModel {
+    pub(crate) listing: NameListing,
+    pub(crate) model: Arc<str>,
+    pub(crate) adapter: Option<Arc<str>>,
+}
+
+/// Maps each meaning of a name to the number of workers that give it this meaning.
+type Meanings = BTreeMap<NamedModel, usize>;
 
 /// The names that engines serve besides their worker's model, keyed by tenant and then by name.
 #[derive(Debug, Default)]
-struct OtherNames(HashMap<String, HashMap<String, ServingModels>>);
+struct OtherNames(HashMap<String, HashMap<String, Meanings>>);
 
 impl OtherNames {
-    fn add<'a>(&mut self, worker: &StoredReport, names: impl Iterator<Item = &'a String>) {
-        for name in names {
+    fn add(&mut self, worker: &StoredReport) {
+        for (name, meaning) in worker.other_names() {
             let known = self.0.entry(worker.tenant.clone()).or_default();
-            let models = known.entry(name.clone()).or_default();
-            *models.entry(Arc::clone(&worker.model)).or_default() += 1;
+            *known.entry(name).or_default().entry(meaning).or_default() += 1;
         }
     }
 
-    fn remove<'a>(&mut self, worker: &StoredReport, names: impl Iterator<Item = &'a String>) {
+    fn remove(&mut self, worker: &StoredReport) {
         let Some(known) = self.0.get_mut(&worker.tenant) else {
             return;
         };
-        for name in names {
-            let Some(models) = known.get_mut(name) else {
+        for (name, meaning) in worker.other_names() {
+            let Some(meanings) = known.get_mut(&name) else {
                 continue;
             };
-            models
-                .entry(Arc::clone(&worker.model))
-                .and_modify(|workers| *workers -= 1);
-            models.retain(|_, workers| *workers > 0);
-            if models.is_empty() {
-                known.remove(name);
+            meanings.entry(meaning).and_modify(|workers| *workers -= 1);
+            meanings.retain(|_, workers| *workers > 0);
+            if meanings.is_empty() {
+                known.remove(&name);
             }
         }
         if known.is_empty() {
@@ -133,21 +151,22 @@ impl OtherNames {
         }
     }
 
-    fn models(&self, tenant: &str, name: &str) -> Option<&ServingModels> {
-        self.0.get(tenant)?.get(name)
-    }
-
-    fn only_model(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
-        let models = self.models(tenant, name)?;
-        models.keys().next().filter(|_| models.len() == 1).cloned()
+    /// Returns the meaning of a name, unless it belongs to several models. As in
+    /// [`kvindex_engines::select_model`], an alias precedes an adapter, and an adapter precedes the
+    /// base model that another engine serves under the adapter's name.
+    fn resolve(&self, tenant: &str, name: &str) -> Option<NamedModel> {
+        let mut meanings = self.0.get(tenant)?.get(name)?.keys();
+        let first = meanings.next()?;
+        let equally_listed = meanings.take_while(|other| other.listing == first.listing);
+        let last = equally_listed.last().unwrap_or(first);
+        (first.model == last.model).then(|| last.clone())
     }
 }
 
 #[derive(Debug, Default)]
 struct ReportTable {
     workers: HashMap<WorkerId, StoredReport>,
-    aliases: OtherNames,
-    adapters: OtherNames,
+    names: OtherNames,
     candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
     /// Workers whose engine reported a version that the index does not support.
     unsupported: Arc<HashSet<WorkerId>>,
@@ -156,8 +175,7 @@ struct ReportTable {
 impl ReportTable {
     fn insert(&mut self, worker: WorkerId, stored: StoredReport) {
         self.remove(&worker);
-        self.aliases.add(&stored, stored.aliases());
-        self.adapters.add(&stored, stored.adapters());
+        self.names.add(&stored);
         if stored.report.is_of_unsupported_engine() {
             Arc::make_mut(&mut self.unsupported).insert(worker.clone());
         }
@@ -171,8 +189,7 @@ impl ReportTable {
         if self.unsupported.contains(worker) {
             Arc::make_mut(&mut self.unsupported).remove(worker);
         }
-        self.aliases.remove(&stored, stored.aliases());
-        self.adapters.remove(&stored, stored.adapters());
+        self.names.remove(&stored);
     }
 }
 
@@ -213,8 +230,11 @@ impl EngineReports {
 
     /// Stores a report. Takes the write lock, which blocks queries, only if the report changed.
     pub fn store(&self, worker: &WorkerSpec, report: &EngineReport) {
-        let is_same =
-            |stored: &StoredReport| *stored.report == *report && *stored.model == worker.model;
+        let is_same = |stored: &StoredReport| {
+            *stored.report == *report
+                && *stored.model == worker.model
+                && stored.kind == worker.engine
+        };
         if self.0.read().workers.get(&worker.id).is_some_and(is_same) {
             return;
         }
@@ -223,6 +243,7 @@ impl EngineReports {
         let stored = StoredReport {
             tenant,
             model,
+            kind: worker.engine,
             report: Arc::new(report.clone()),
             refusal: None,
         };
@@ -250,17 +271,8 @@ impl EngineReports {
         self.0.write().remove(worker);
     }
 
-    /// Returns the model whose engines also serve it as `name`, if there is exactly one.
-    pub(super) fn model_of_alias(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
-        self.0.read().aliases.only_model(tenant, name)
-    }
-
-    /// Returns the model whose engines have the adapter `name`, if there is exactly one, and if no
-    /// engine serves `name` as an alias.
-    pub(super) fn model_of_adapter(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
-        let table = self.0.read();
-        let model = table.adapters.only_model(tenant, name)?;
-        let is_alias = table.aliases.models(tenant, name).is_some();
-        (!is_alias).then_some(model)
+    /// Returns the meaning of a name that the engines of exactly one model list.
+    pub(super) fn resolve_name(&self, tenant: &str, name: &str) -> Option<NamedModel> {
+        self.0.read().names.resolve(tenant, name)
     }
 }

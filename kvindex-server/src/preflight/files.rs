@@ -99,8 +99,7 @@ fn access(config: &Config, findings: &mut Vec<Finding>) {
         }
         return;
     };
-    let read = std::fs::read_to_string(path)
-        .map_err(|error| format!("cannot read {}: {error}", path.display()));
+    let read = crate::access::read(path).map_err(|error| error.to_string());
     let checked =
         read.and_then(|text| count_scheduling_tokens(&text).map_err(|error| error.to_string()));
     findings.push(match checked {

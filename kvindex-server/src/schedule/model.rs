@@ -169,11 +169,7 @@ impl ModelScheduler {
     /// which does not mark them unavailable.
     pub(crate) fn record_scrape(&self, address: &str, metrics: Option<&EngineMetrics>) {
         let fleet = self.fleet();
-        // `named` also matches worker ids, so filter out workers at other addresses.
-        let named = fleet.named(address, None);
-        let at_address: Vec<_> = named
-            .filter(|engine| engine.address.as_deref() == Some(address))
-            .collect();
+        let at_address = fleet.scraped_at(address);
         // Ignore a decode engine's token counters below, because it also counts the tokens from its
         // prefill engines as pulled.
         let is_decode = at_address

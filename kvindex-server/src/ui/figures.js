@@ -22,7 +22,9 @@ export const hasOnlyQueries = ({ summary }) => summary.queries > 0 && summary.re
 
 /** Draws the figures of `series`, which is a part of the response `traffic`. `workers` and `streams` are of the same models. */
 export function drawFigures({ traffic, series, workers, awaitedWorkers, streams }) {
-  const steps = recentSteps(series.steps, traffic.step_ms);
+  // An idle model has no steps, and its summary holds for each of them.
+  const allSteps = series.steps.length > 0 ? series.steps : traffic.total.steps.map(() => series.summary);
+  const steps = recentSteps(allSteps, traffic.step_ms);
   const showsQueries = hasOnlyQueries(series);
   const figures = showsQueries
     ? [queries(series, traffic.step_ms), queryLatency(series), matchedShare(series)]

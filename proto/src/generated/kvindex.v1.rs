@@ -91,7 +91,7 @@ pub struct MatchRequest {
     /// Only these workers with all their ranks, by worker id or registered `host:port`; empty means all.
     #[prost(string, repeated, tag = "2")]
     pub candidates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Only workers with this role.
+    /// Only workers with this role. `prefill`, `decode` and `aggregate` may have any letter case.
     #[prost(string, optional, tag = "3")]
     pub role: ::core::option::Option<::prost::alloc::string::String>,
     /// Only workers in this P/D group.
@@ -2019,7 +2019,7 @@ pub struct AwaitedWorker {
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
-/// The last scrape of an engine's metrics, which the node that schedules its model takes once a second.
+/// The last scrape of an engine's metrics, which the node that schedules its model takes up to once a second.
 #[cfg_attr(
     feature = "server",
     derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema),
@@ -2070,6 +2070,10 @@ pub struct EngineState {
     /// The ranks whose gauges are complete and current.
     #[prost(message, repeated, tag = "11")]
     pub ranks: ::prost::alloc::vec::Vec<RankGauges>,
+    /// Milliseconds that the node waits after this scrape, because the page is costly for the engine. A router should not
+    /// read the page in that time either, even if `readable` is false. 0 if the node scrapes once a second.
+    #[prost(uint64, tag = "12")]
+    pub pause_ms: u64,
 }
 /// The load of one data-parallel rank, or of a whole engine.
 #[cfg_attr(
@@ -4481,7 +4485,8 @@ pub struct TrafficSeries {
     /// The whole time.
     #[prost(message, optional, tag = "1")]
     pub summary: ::core::option::Option<TrafficFigures>,
-    /// Six for each minute, oldest first. The last step is not over yet.
+    /// Six for each minute, oldest first. The last step is not over yet. Empty for a model that had no request,
+    /// query or computed token in the whole time.
     #[prost(message, repeated, tag = "2")]
     pub steps: ::prost::alloc::vec::Vec<TrafficFigures>,
     /// Where the hit rates come from: `engines` (their own counters, which include requests that bypass kvindex),

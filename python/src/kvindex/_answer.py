@@ -45,6 +45,30 @@ class Known:
             for stream in zip(entry.worker_ids, entry.dp_ranks)
         }
 
+    def length(
+        self, name: str, dp_rank: Optional[int] = None
+    ) -> Optional[v1.MatchLength]:
+        """Like `worker`, but returns the entry of `lengths` that lists the worker.
+
+        It builds no message, so use it to compare all engines of a large fleet.
+        """
+        longest = self._longest_by_address
+        entry = longest.get(name) or longest.get(_host_and_port(name))
+        if entry and dp_rank is None:
+            return entry
+        for rank, source, _ in self._locations(name):
+            if dp_rank in (None, rank) and isinstance(source, v1.MatchLength):
+                return source
+        return None
+
+    @cached_property
+    def _longest_by_address(self) -> Mapping[str, v1.MatchLength]:
+        found: dict[str, v1.MatchLength] = {}
+        for entry in reversed(self.response.lengths):
+            found.update(dict.fromkeys(entry.addresses, entry))
+        found.pop("", None)
+        return found
+
     def worker(
         self, name: str, dp_rank: Optional[int] = None
     ) -> Optional[v1.WorkerMatch]:
@@ -56,13 +80,15 @@ class Known:
         If several data-parallel ranks or workers share the name, the result is their longest match, and holds only for
         its `dp_rank`. Pass a `dp_rank` to get another. Only the matches in `workers` have labels and all tiers.
         """
-        address = _host_and_port(name)
-        # Addresses come first: a worker's id is often the address of only its first rank.
-        for key in ("address", address), ("id", name):
-            for rank, source, position in self._by_name.get(key, ()):
-                if dp_rank in (None, rank):
-                    return self._row(source, position)
+        for rank, source, position in self._locations(name):
+            if dp_rank in (None, rank):
+                return self._row(source, position)
         return None
+
+    def _locations(self, name: str) -> list[_Location]:
+        # Addresses come first: a worker's id is often the address of only its first rank.
+        by_address = self._by_name.get(("address", _host_and_port(name)), [])
+        return by_address + self._by_name.get(("id", name), [])
 
     @cached_property
     def _by_name(self) -> Mapping[tuple[str, str], list[_Location]]:
@@ -151,6 +177,12 @@ class Unknown:
     def lengths(self) -> Mapping[tuple[str, int], v1.MatchLength]:
         """Always empty."""
         return {}
+
+    def length(
+        self, name: str, dp_rank: Optional[int] = None
+    ) -> Optional[v1.MatchLength]:
+        """Always None."""
+        return None
 
     def worker(
         self, name: str, dp_rank: Optional[int] = None

@@ -170,7 +170,7 @@ class Token:
         try:
             # The file may be empty while it is being written.
             self._text = _read(path) or self._text
-        except (OSError, UnicodeDecodeError):
+        except (OSError, ValueError):
             # Keep the previous token, which may still be valid.
             pass
         finally:
@@ -182,9 +182,15 @@ class Token:
             self._reading = False
 
 
+_MAX_TOKEN_FILE_CHARS = 4 << 20
+
+
 def _read(path: str) -> Optional[str]:
-    with open(os.fspath(path), encoding="ascii") as file:
-        return file.read().strip() or None
+    with open(os.fspath(path), encoding="utf-8-sig", errors="replace") as file:
+        token = file.read(_MAX_TOKEN_FILE_CHARS + 1)
+    if len(token) > _MAX_TOKEN_FILE_CHARS or not token.isascii():
+        raise ValueError(f"token_file: {path} must contain one token, saved as UTF-8")
+    return token.strip() or None
 
 
 #: Scheme, host and port.

@@ -133,7 +133,7 @@ impl Recording {
         let mut records = Vec::new();
         let mut total = 0u64;
         while let Some(record) = reader.record(records.len(), header.engines.len())? {
-            total += (record.payload.len() + record.topic.len()) as u64;
+            total += record.stored_bytes().max(size_of::<Record>() as u64);
             reader.limit(|| "size of all records".into(), total, MAX_TOTAL_BYTES)?;
             records.push(record);
         }

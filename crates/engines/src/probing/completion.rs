@@ -45,7 +45,7 @@ impl UnusableEvents {
         let unusable = sources
             .iter()
             .find(|source| !local.contains(&source.rank))?;
-        if reported.machines > Some(1) && !local.is_empty() {
+        if !reported.is_on_first_machine(unusable.rank) && !local.is_empty() {
             return Some(Self::SeveralMachines);
         }
         Some(Self::OtherHost(unusable.rank))
@@ -87,10 +87,12 @@ impl WorkerDefinition {
             && let Some(ranks) = &reported.ranks
             && ranks.iter().copied().map(DpRank).eq(completed.ranks())
         {
-            // A server that has only some of the engine's ranks counts them from 0.
-            completed.rank_routing = if ranks.first() == Some(&0) {
+            completed.rank_routing = if reported.has_port_per_rank {
+                RankRouting::PortPerRank
+            } else if ranks.first() == Some(&0) {
                 RankRouting::GlobalHeader
             } else {
+                // A server that has only some of the engine's ranks counts them from 0.
                 RankRouting::LocalHeader
             };
         }

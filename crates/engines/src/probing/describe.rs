@@ -25,7 +25,7 @@ use crate::probing::metrics::{CacheConfig, EngineMetrics, offload_chunk};
 use crate::probing::reader::{AskedEngine, EngineReader, MeteredCalls, on_reader_thread};
 use crate::probing::transfer_report::{ReportGap, SglangTransferInfo, TransferReport};
 use crate::requests::models::ServedModels;
-use crate::workers::{KvProperty, ReportedCache};
+use crate::workers::{KvProperty, RankSpread, ReportedCache};
 
 /// Timeout for fetching an engine's model list or its full description. It fits into the deadline
 /// of a `Register` call.
@@ -52,8 +52,10 @@ pub struct EngineDescription {
     /// The publisher of each data-parallel rank behind this address, by rank. Empty if KV events
     /// are off.
     pub events: Option<Vec<EventSource>>,
-    /// Number of machines that the engine runs on. Only SGLang reports it.
-    pub machines: Option<u32>,
+    /// The placement of the ranks on the engine's machines. Only SGLang reports it.
+    pub spread: Option<RankSpread>,
+    /// Whether each rank has an HTTP port of its own. Only SGLang reports it.
+    pub has_port_per_rank: bool,
     /// Tokens per block.
     pub block_size: Option<u32>,
     /// Capacity of one rank's device cache in tokens.
@@ -113,13 +115,21 @@ impl EngineDescription {
         &'a self,
         engine: &'a EngineAddress,
     ) -> impl Iterator<Item = &'a EventSource> {
-        let sources = self.events.as_deref().unwrap_or_default();
-        let machines = self.machines.unwrap_or(1).max(1) as usize;
-        let on_first_machine = sources.iter().take(sources.len().div_ceil(machines));
-        on_first_machine.filter(|source| {
+        self.sources_on_first_machine().filter(|source| {
             let socket = source.publisher.as_ref();
             socket.is_some_and(|socket| socket.endpoint(engine).is_some())
         })
+    }
+
+    /// Returns the event sources of the ranks that run on the machine of the HTTP server.
+    pub fn sources_on_first_machine(&self) -> impl Iterator<Item = &EventSource> {
+        let sources = self.events.iter().flatten();
+        sources.filter(|source| self.is_on_first_machine(source.rank))
+    }
+
+    pub(crate) fn is_on_first_machine(&self, rank: u32) -> bool {
+        self.spread
+            .is_none_or(|spread| spread.on_machine(0).contains(&rank))
     }
 }
 
@@ -370,9 +380,7 @@ impl Questions {
             description.ranks = Some(sources.iter().map(|source| source.rank).collect());
         }
         description.version.take_if(|version| !is_name(version));
-        description
-            .block_size
-            .take_if(|size| !(1..=MAX_BLOCK_SIZE).contains(size));
+        description.block_size.take_if(|size| !is_block_size(size));
         description.complete_identity();
         Ok(description)
     }
@@ -485,6 +493,12 @@ struct ServerInfo {
     /// Newer releases count the ranks of DP attention here, and leave `dp_size` at 1.
     attn_dp_size: Option<u32>,
     nnodes: Option<u32>,
+    pp_size: Option<u32>,
+    /// `rust` for the server in which each rank has a port.
+    frontend: Option<String>,
+    /// The rank and the machine of the port that responded. Only the Rust server has it.
+    #[serde(default)]
+    deployment_info: Value,
     page_size: Option<u32>,
     max_total_num_tokens: Option<u64>,
     disaggregation_mode: Option<String>,
@@ -541,7 +555,13 @@ impl EngineDescription {
             names.insert(0, name);
         }
         self.version = info.version;
-        self.machines = info.nnodes;
+        let stages = info.pp_size.unwrap_or(1);
+        let spread = RankSpread::new(ranks, info.nnodes.unwrap_or(1), stages);
+        self.spread = Some(spread);
+        if ranks > 1 && info.frontend.as_deref() == Some("rust") {
+            let number = |name| u32::deserialize(&info.deployment_info[name]).unwrap_or(0);
+            self.keep_ranks_of_port(number("dp_rank"), spread.on_machine(number("node_rank")));
+        }
         self.cache_tokens = info.max_total_num_tokens;
         let role = EngineRole::parse(info.disaggregation_mode.as_deref());
         self.role = role.filter(|role| *role != EngineRole::Aggregate);
@@ -552,6 +572,22 @@ impl EngineDescription {
             self.transfer
                 .read_sglang_settings(&info.transfer, self.role);
         }
+    }
+
+    /// Narrows the description of an engine with a port for each rank. A machine's first port
+    /// stands for all ranks of that machine, and any other port for its own rank.
+    fn keep_ranks_of_port(&mut self, rank: u32, on_machine: Range<u32>) {
+        let ranks = if rank == on_machine.start {
+            on_machine
+        } else {
+            rank..rank.saturating_add(1)
+        };
+        if let Some(sources) = &mut self.events {
+            sources.retain(|source| ranks.contains(&source.rank));
+        }
+        self.ranks = checked_ranks(ranks);
+        self.spread = None;
+        self.has_port_per_rank = true;
     }
 
     /// Copies the model path, version, context length and block size into the KV identity: the
@@ -569,7 +605,9 @@ impl EngineDescription {
         if let Some(tokens) = self.models.served.longest_sequence {
             identity.set(KvProperty::MaxModelLen, &tokens.to_string());
         }
-        if let Some(tokens) = self.block_size {
+        if self.kind == Some(EngineKind::Sglang)
+            && let Some(tokens) = self.block_size
+        {
             identity.set(KvProperty::BlockSize, &tokens.to_string());
         }
     }
@@ -579,7 +617,12 @@ impl EngineDescription {
         let cache = CacheConfig::parse(page);
         self.has_metrics = Some(load.waiting.is_some() || load.running.is_some());
         self.ranks = ranks_in_metrics(&load.load);
-        self.block_size = cache.block_size;
+        self.block_size = cache.attention_block_size.or(cache.block_size);
+        // Engines of a pair may differ in context parallelism, which multiplies the attention block.
+        if let Some(tokens) = cache.block_size.filter(is_block_size) {
+            let identity = &mut self.transfer.settings.identity;
+            identity.set(KvProperty::BlockSize, &tokens.to_string());
+        }
         self.cache_tokens = cache.tokens;
         self.caches_prefixes = cache.caches_prefixes;
         self.cache.offload_chunk = offload_chunk(page);
@@ -594,6 +637,10 @@ fn ranks_in_metrics(load: &ScrapedLoad) -> Option<Vec<u32>> {
     let labelled = labels.collect::<Option<Vec<u32>>>()?;
     let range = *labelled.first()?..labelled.last()?.checked_add(1)?;
     checked_ranks(range).filter(|ranks| *ranks == labelled)
+}
+
+fn is_block_size(tokens: &u32) -> bool {
+    (1..=MAX_BLOCK_SIZE).contains(tokens)
 }
 
 fn checked_ranks(ranks: Range<u32>) -> Option<Vec<u32>> {

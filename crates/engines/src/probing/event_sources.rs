@@ -37,6 +37,9 @@ pub struct EventSocket {
     pub host: Option<String>,
     /// The port of this rank.
     pub port: u16,
+    /// The host as an IP address, which may be unspecified; `None` for a name. `*` is `0.0.0.0`,
+    /// because the engines bind it without the socket option for IPv6.
+    pub ip: Option<IpAddr>,
 }
 
 impl EventSocket {
@@ -52,12 +55,19 @@ impl EventSocket {
             .then(|| format!("tcp://{host}:{}", self.port))
     }
 
-    fn parse(endpoint: &str, port_offset: u32) -> Option<Self> {
+    /// Parses `tcp://HOST:PORT`, and adds `port_offset` to the port.
+    #[must_use]
+    pub fn parse(endpoint: &str, port_offset: u32) -> Option<Self> {
         let (host, port) = endpoint.strip_prefix("tcp://")?.rsplit_once(':')?;
         let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
         let port = port.checked_add(port_offset.try_into().ok()?)?;
-        if host == "*" || ip_address(host).is_some_and(|ip| ip.is_unspecified()) {
-            return Some(Self { host: None, port });
+        let ip = ip_address(if host == "*" { "0.0.0.0" } else { host });
+        if ip.is_some_and(|ip| ip.is_unspecified()) {
+            return Some(Self {
+                host: None,
+                port,
+                ip,
+            });
         }
         let is_host = is_name(host)
             && host
@@ -66,6 +76,7 @@ impl EventSocket {
         is_host.then(|| Self {
             host: Some(host.into()),
             port,
+            ip,
         })
     }
 }

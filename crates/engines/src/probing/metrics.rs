@@ -341,7 +341,11 @@ impl EngineMetrics {
 /// The settings of vLLM's cache, from the labels of `vllm:cache_config_info`.
 #[derive(Debug, Default)]
 pub(crate) struct CacheConfig {
+    /// The smallest block of any KV-cache group.
     pub(crate) block_size: Option<u32>,
+    /// The block of full attention, which a prompt must fill to be cached. Missing in older
+    /// releases.
+    pub(crate) attention_block_size: Option<u32>,
     /// Capacity of one rank.
     pub(crate) tokens: Option<u64>,
     pub(crate) caches_prefixes: Option<bool>,
@@ -362,6 +366,8 @@ impl CacheConfig {
         };
         Self {
             block_size: number("block_size").and_then(|size| size.try_into().ok()),
+            attention_block_size: number("effective_attention_block_size")
+                .and_then(|size| size.try_into().ok()),
             tokens: number("kv_cache_size_tokens").or_else(from_blocks),
             caches_prefixes: first
                 .label("enable_prefix_caching")

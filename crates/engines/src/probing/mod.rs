@@ -10,4 +10,5 @@ pub(crate) mod load;
 pub(crate) mod metrics;
 pub(crate) mod pull_counters;
 pub(crate) mod reader;
+pub(crate) mod scrape_cost;
 pub(crate) mod transfer_report;

@@ -50,8 +50,17 @@ pub struct ModelSelection<E> {
     pub listing: NameListing,
 }
 
-/// How the engines list the model name of a request.
+/// How one engine reads a request's `model`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ResolvedName<'a> {
+    /// How the engine lists the name.
+    pub listing: NameListing,
+    /// The LoRA adapter that the engine uses, as its events name it; `None` for the base model.
+    pub adapter: Option<&'a str>,
+}
+
+/// How the engines list the model name of a request. If they differ, the first variant counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NameListing {
     /// The request names a base model, or no model.
     Model,
@@ -107,38 +116,68 @@ impl EngineModel {
         self.names().any(|known| known == name)
     }
 
-    /// Extracts the adapter from a name in SGLang's form `base:adapter`, if the engine serves
-    /// `base`.
-    fn adapter_after_base<'a>(&self, name: &'a str) -> Option<&'a str> {
-        name.rsplit_once(':')
-            .filter(|(base, _)| self.has_name(base))
-            .map(|(_, adapter)| adapter)
+    fn adapters(&self) -> impl Iterator<Item = &String> {
+        self.served.iter().flat_map(|served| &served.adapters)
+    }
+
+    /// Returns how the engine reads a request's `model`. Router, `Match` and `Tokenize` all rely on
+    /// this function.
+    ///
+    /// | `model` | vLLM | SGLang |
+    /// |---|---|---|
+    /// | a name of the base model | the base model | the base model |
+    /// | `sql` | the adapter `sql` | the base model, although it lists `sql` |
+    /// | `m:sql` | the adapter `m:sql` | the adapter `sql` |
+    ///
+    /// Other engines are assumed to follow vLLM. If that is wrong, a match is only too short.
+    #[must_use]
+    pub fn resolve<'a>(&self, name: &'a str) -> ResolvedName<'a> {
+        if self.has_name(name) {
+            return ResolvedName {
+                listing: NameListing::Model,
+                adapter: None,
+            };
+        }
+        let adapter = if self.is_sglang() {
+            self.sglang_adapter(name)
+        } else {
+            Some(name)
+        };
+        let listed = adapter.unwrap_or(name);
+        let listing = if self.adapters().any(|known| known == listed) {
+            NameListing::Adapter
+        } else {
+            NameListing::Unlisted
+        };
+        ResolvedName { listing, adapter }
+    }
+
+    /// Returns the adapter in SGLang's form `base:adapter`. The base may contain colons only if it
+    /// is the model's name. SGLang does not check it otherwise.
+    fn sglang_adapter<'a>(&self, name: &'a str) -> Option<&'a str> {
+        let mut bases = self.names();
+        let after_base = bases.find_map(|base| name.strip_prefix(base.as_str())?.strip_prefix(':'));
+        let adapter = after_base.or(name.split_once(':').map(|(_, adapter)| adapter))?;
+        Some(adapter.trim()).filter(|adapter| !adapter.is_empty())
     }
 
     /// Returns true if the engine lists the adapter that a request's `model` names.
     #[must_use]
     pub fn has_adapter(&self, name: &str) -> bool {
-        let mut adapters = self.served.iter().flat_map(|served| &served.adapters);
-        adapters.any(|known| known == name || Some(&**known) == self.adapter_after_base(name))
+        self.resolve(name).listing == NameListing::Adapter
     }
 
-    /// Returns the adapter that the engine uses for a name; `None` for the base model.
-    #[deny(clippy::wildcard_enum_match_arm)]
-    fn adapter_for(&self, name: &str) -> Option<String> {
-        let adapter = match self.kind {
-            _ if self.has_name(name) => None,
-            // SGLang serves any other name with the base model.
-            EngineKind::Sglang => self
-                .adapter_after_base(name)
-                .or(self.has_adapter(name).then_some(name)),
-            // vLLM may load an adapter when a request first names it.
-            EngineKind::Vllm => self.adapter_after_base(name).or(Some(name)),
-            // Assume that the name is an adapter. If that is wrong, the index only reports too
-            // short a cached prefix.
-            EngineKind::Other => Some(name),
-            _ => Some(name),
-        };
-        adapter.map(str::to_owned)
+    /// Returns the values of `model` that the engine's list suggests to a client.
+    #[must_use]
+    pub fn request_names(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<_> = self.names().chain(self.adapters()).cloned().collect();
+        if self.is_sglang() {
+            names.insert(SGLANG_DEFAULT_NAME.into());
+            for base in self.names() {
+                names.extend(self.adapters().map(|adapter| format!("{base}:{adapter}")));
+            }
+        }
+        names
     }
 }
 
@@ -173,13 +212,8 @@ pub fn select_model<E>(
             listing: NameListing::Model,
         });
     };
-    let listing = if models.iter().any(|model| model.has_name(name)) {
-        NameListing::Model
-    } else if models.iter().any(|model| model.has_adapter(name)) {
-        NameListing::Adapter
-    } else {
-        NameListing::Unlisted
-    };
+    let listings = models.iter().map(|model| model.resolve(name).listing);
+    let listing = listings.min().unwrap_or(NameListing::Unlisted);
     let has_one_model =
         common_name(&models).is_some() || models.iter().all(|model| model.indexed.is_none());
     let mut naming = models.clone();
@@ -218,11 +252,12 @@ pub fn select_model<E>(
             common_name(&selected).and_then(|common| main_model(&selected, common))
         }
     };
-    let first_indexed = selected.iter().find(|model| model.indexed.is_some());
+    // If the engines disagree, match the adapter. That is too short for some, and too long for none.
+    let mut indexed = selected.iter().filter(|model| model.indexed.is_some());
     let adapter = match listing {
         NameListing::Model => None,
         NameListing::Adapter | NameListing::Unlisted => {
-            first_indexed.and_then(|model| model.adapter_for(name))
+            indexed.find_map(|model| model.resolve(name).adapter.map(str::to_owned))
         }
     };
     let mut engines = engines;

@@ -256,11 +256,12 @@ impl RequestPart {
     }
 
     /// Returns the part's JSON text. `body` is the request that it was read from. O(bytes of the
-    /// field).
+    /// part).
     #[must_use]
     pub fn json<'a>(&self, body: &'a RequestBody) -> &'a str {
-        let field = body.text(self.path.field()).unwrap_or_default();
-        field.get(self.range()).unwrap_or_default()
+        let field = body.raw(self.path.field());
+        let part = field.and_then(|field| field.get(self.range()));
+        str::from_utf8(part.unwrap_or_default()).unwrap_or_default()
     }
 }
 

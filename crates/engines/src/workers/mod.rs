@@ -39,7 +39,7 @@ use kvindex_net::{Host, HostPort};
 pub use pairing::{PairConflict, PairMember, PairProfile, Pairing};
 pub use pairs::{AllowedPairs, CheckedWorker, PairCheck, PairFault};
 pub use pull_key::{NoPulls, PullKey};
-pub use ranks::{RankRouting, UnseenRank};
+pub use ranks::{RankRouting, RankSpread, UnseenRank};
 pub use reported_cache::ReportedCache;
 pub use shared_endpoints::EndpointUsers;
 pub use transfer::{

@@ -5,9 +5,10 @@
 //! events. A rank without a stream of KV events is *unseen*: a scheduler can infer its cache only
 //! from the requests that it has sent there.
 
-use kvindex_core::DpRank;
+use kvindex_core::{DpRank, EngineKind};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::{StreamSource, WorkerDefinition};
 
@@ -34,6 +35,36 @@ pub enum RankRouting {
     LocalHeader,
     /// The worker's first rank serves at its address, and each further one on the next port.
     PortPerRank,
+}
+
+/// The placement of an engine's data-parallel ranks on its machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RankSpread {
+    ranks: u32,
+    /// The machines of the first pipeline stage. Only they publish events.
+    machines: u32,
+}
+
+impl RankSpread {
+    /// Spreads `ranks` over `machines`, which are first divided among the pipeline `stages`.
+    #[must_use]
+    pub fn new(ranks: u32, machines: u32, stages: u32) -> Self {
+        Self {
+            ranks,
+            machines: (machines / stages.max(1)).max(1),
+        }
+    }
+
+    /// Returns the ranks that publish on a machine. A rank that spans several machines publishes on
+    /// the first of them.
+    #[must_use]
+    pub fn on_machine(self, machine: u32) -> Range<u32> {
+        let first_rank = |machine: u32| {
+            let before = u64::from(machine.min(self.machines)) * u64::from(self.ranks);
+            before.div_ceil(self.machines.into()) as u32
+        };
+        first_rank(machine)..first_rank(machine.saturating_add(1))
+    }
 }
 
 impl RankRouting {
@@ -89,12 +120,24 @@ impl WorkerDefinition {
         Some(format!("{host}:{port}"))
     }
 
+    /// Returns the address of a rank's metrics if it differs from the worker's. SGLang serves
+    /// those of all ranks at its first port.
+    #[must_use]
+    pub fn rank_metrics_address(&self, rank: DpRank) -> Option<String> {
+        if self.spec.engine == EngineKind::Sglang {
+            return None;
+        }
+        self.rank_address(rank)
+    }
+
     /// Returns the value of `X-data-parallel-rank` for a rank if it differs from the rank's number.
     #[must_use]
     pub fn rank_header(&self, rank: DpRank) -> Option<u32> {
         let header = match self.rank_routing {
             RankRouting::GlobalHeader => rank.0,
             RankRouting::LocalHeader => self.local_rank(rank)?,
+            // Each port of vLLM has one rank 0, whereas SGLang refuses any number but the rank's.
+            RankRouting::PortPerRank if self.spec.engine == EngineKind::Sglang => rank.0,
             RankRouting::PortPerRank => 0,
         };
         (header != rank.0).then_some(header)

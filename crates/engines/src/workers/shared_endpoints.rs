@@ -18,7 +18,9 @@ pub struct EndpointUsers(HashMap<String, Vec<EngineAtEndpoint>>);
 struct EngineAtEndpoint {
     worker: kvindex_core::WorkerId,
     tenant: String,
+    /// The address at which the stream's rank serves requests.
     address: String,
+    is_workers_address: bool,
     topic: String,
 }
 
@@ -33,7 +35,10 @@ impl EndpointUsers {
             users.push(EngineAtEndpoint {
                 worker: worker.spec.id.clone(),
                 tenant: worker.spec.tenant.clone(),
-                address: address.clone(),
+                address: worker
+                    .rank_address(stream.dp_rank)
+                    .unwrap_or_else(|| address.clone()),
+                is_workers_address: worker.rank_address(stream.dp_rank).is_none(),
                 topic: stream.topic.clone(),
             });
         }
@@ -47,12 +52,16 @@ impl EndpointUsers {
         if !worker.from_engine.contains(&EngineField::Streams) {
             return worker;
         }
+        let given = worker.clone();
         let mut reported = std::mem::take(&mut worker.streams);
         reported.extend(worker.withheld_streams().cloned());
         reported.sort_by_key(|stream| stream.dp_rank);
         worker.unseen_ranks.retain(|rank| rank.withheld.is_none());
         for stream in reported {
-            if self.is_shared(&worker, &stream) {
+            if self.has_own_worker(&given, &stream) {
+                continue;
+            }
+            if self.is_shared(&given, &stream) {
                 worker.unseen_ranks.push(UnseenRank {
                     dp_rank: stream.dp_rank,
                     withheld: Some(stream),
@@ -65,12 +74,26 @@ impl EndpointUsers {
         worker
     }
 
+    /// Returns true if a rank with a port of its own is also registered by that port.
+    fn has_own_worker(&self, worker: &WorkerDefinition, stream: &StreamSource) -> bool {
+        let Some(address) = worker.rank_address(stream.dp_rank) else {
+            return false;
+        };
+        let mut users = self.0.get(&stream.endpoint).into_iter().flatten();
+        users.any(|other| {
+            other.is_workers_address
+                && other.address == address
+                && other.tenant == worker.spec.tenant
+        })
+    }
+
     fn is_shared(&self, worker: &WorkerDefinition, stream: &StreamSource) -> bool {
         let spec = &worker.spec;
+        let address = worker.rank_address(stream.dp_rank).or(spec.address.clone());
         let mut users = self.0.get(&stream.endpoint).into_iter().flatten();
         users.any(|other| {
             let is_other_engine =
-                other.worker != spec.id && Some(&other.address) != spec.address.as_ref();
+                other.worker != spec.id && Some(&other.address) != address.as_ref();
             // ZeroMQ subscriptions match topics by prefix.
             is_other_engine && other.tenant == spec.tenant && other.topic.starts_with(&stream.topic)
         })

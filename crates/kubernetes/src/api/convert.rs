@@ -162,6 +162,9 @@ fn command_line(
 ) -> (Vec<String>, Variables) {
     let mut variables = Variables::default();
     variables.set("HOSTNAME", Some(pod.host_name.clone()));
+    for source in container.env_from.iter().flatten() {
+        variables.add_hidden_source(source.prefix.as_deref().unwrap_or_default());
+    }
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
             Some(source) => source

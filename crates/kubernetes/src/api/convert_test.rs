@@ -176,3 +176,24 @@ fn pods_with_one_path_differ_if_its_files_come_from_elsewhere() {
         assert!(!is_changed(&labelled), "{field}");
     }
 }
+
+#[test]
+fn env_from_hides_the_values_of_unlisted_variables() {
+    for (sources, port) in [
+        (json!([]), Some(8001)),
+        (json!([{"configMapRef": {"name": "c"}}]), None),
+        (
+            json!([{"secretRef": {"name": "s"}, "prefix": "HF_"}]),
+            Some(8001),
+        ),
+    ] {
+        let command = ["sh", "-c", "exec vllm serve m --port ${PORT:-8001}"];
+        let pod = read(json!({
+            "metadata": {"namespace": "ns", "name": "p"},
+            "spec": {"containers": [{"name": "engine", "command": command, "envFrom": sources}]},
+            "status": {},
+        }));
+        let flags = pod.containers[0].flags.as_ref().unwrap();
+        assert_eq!(flags.http_port, port, "{sources}");
+    }
+}

@@ -25,6 +25,8 @@ const MAX_DEPTH: usize = 8;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Variables {
     values: BTreeMap<String, String>,
+    /// The prefix of each `envFrom` source, which may set any variable whose name begins with it.
+    hidden_prefixes: Vec<String>,
     expanded_bytes: usize,
 }
 
@@ -45,6 +47,19 @@ impl Variables {
         } else {
             value.clone()
         })
+    }
+
+    /// Records a source of variables whose names are unknown, except for their prefix.
+    pub(crate) fn add_hidden_source(&mut self, prefix: &str) {
+        self.hidden_prefixes.push(prefix.to_owned());
+    }
+
+    /// Like [`Self::get`], but returns an unknown value if a hidden source may set the variable.
+    fn get_or_hidden(&mut self, name: &str) -> Option<String> {
+        let is_parameter = name.starts_with(|first: char| first == '@' || first.is_ascii_digit());
+        let mut prefixes = self.hidden_prefixes.iter();
+        let may_be_set = !is_parameter && prefixes.any(|prefix| name.starts_with(prefix));
+        self.get(name).or_else(|| may_be_set.then(|| unknown(name)))
     }
 
     /// Returns a variable's value. An unset variable counts as unknown, because the image or

@@ -261,7 +261,7 @@ impl<'a> Scanner<'a> {
             );
         }
         let value = variables
-            .get(name)
+            .get_or_hidden(name)
             .filter(|value| !(value.is_empty() && operation.starts_with(':')));
         let (operator, operand) = operation.trim_start_matches(':').split_at_checked(1)?;
         match (operator, value) {

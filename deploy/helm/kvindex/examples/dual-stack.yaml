@@ -1,4 +1,5 @@
-# Services require both IP families, IPv6 first. Engines with both addresses are contacted by IPv6.
+# Services require both IP families, IPv6 first. Engines with both addresses get requests by IPv6.
+# Their events come by IPv4, because `tcp://*:5557` binds only that family.
 service:
   ipFamilyPolicy: RequireDualStack
   ipFamilies: [IPv6, IPv4]

@@ -86,7 +86,15 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- if kindIs "bool" (get $config "discovery.source") -}}
   {{- $config = merge (dict "discovery.source" "off") $config -}}
 {{- end -}}
-{{- if and (include "kvindex.discovers" .) (not (hasKey $config "discovery.pod_selector")) (not (hasKey $config "discovery.service_selector")) (not .Values.app.serviceDiscovery.labelSelector) -}}
+{{- $selects := or (hasKey $config "discovery.pod_selector") (hasKey $config "discovery.service_selector") .Values.app.serviceDiscovery.labelSelector -}}
+{{- if and (include "kvindex.discovers" .) (not $selects) .Values.picker.enabled .Values.picker.inferencePool.selector -}}
+  {{- /* Only the pool's pods. The engines of another pool belong to another release. */ -}}
+  {{- $terms := list -}}
+  {{- range $label, $value := .Values.picker.inferencePool.selector -}}
+    {{- $terms = append $terms (printf "%s=%v" $label $value) -}}
+  {{- end -}}
+  {{- $_ := set $config "discovery.pod_selector" (join "," $terms) -}}
+{{- else if and (include "kvindex.discovers" .) (not $selects) -}}
   {{- if regexMatch "^[0-9]+$" (get $config "discovery.port" | toString) }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
   {{- /* All other pods. Only those that run an engine become workers. */ -}}
   {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker,%[1]s-router,%[1]s-secrets)" (include "kvindex.name" .))) $config -}}

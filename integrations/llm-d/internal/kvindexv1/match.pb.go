@@ -519,7 +519,7 @@ type MatchRequest struct {
 	Prompt *Prompt `protobuf:"bytes,1,opt,name=prompt,proto3" json:"prompt,omitempty"`
 	// Only these workers with all their ranks, by worker id or registered `host:port`; empty means all.
 	Candidates []string `protobuf:"bytes,2,rep,name=candidates,proto3" json:"candidates,omitempty"`
-	// Only workers with this role.
+	// Only workers with this role. `prefill`, `decode` and `aggregate` may have any letter case.
 	Role *string `protobuf:"bytes,3,opt,name=role,proto3,oneof" json:"role,omitempty"`
 	// Only workers in this P/D group.
 	PdGroup *string `protobuf:"bytes,4,opt,name=pd_group,json=pdGroup,proto3,oneof" json:"pd_group,omitempty"`

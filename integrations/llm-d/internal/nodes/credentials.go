@@ -7,10 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"io"
 	"os"
 	"strings"
 	"sync/atomic"
 
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -51,7 +54,7 @@ func credentialOptions(config Config) ([]grpc.DialOption, error) {
 func (c TLSConfig) load() (*tls.Config, error) {
 	config := new(tls.Config)
 	if c.CAFile != "" {
-		authorities, err := os.ReadFile(c.CAFile)
+		authorities, err := readText(c.CAFile)
 		if err != nil {
 			return nil, fmt.Errorf("tls.caFile: %w; mount the certificate of the nodes' authority there", err)
 		}
@@ -64,13 +67,42 @@ func (c TLSConfig) load() (*tls.Config, error) {
 		return nil, errors.New("tls.certFile and tls.keyFile belong together; set both or neither")
 	}
 	if c.CertFile != "" {
-		pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
+		pair, err := c.keyPair()
 		if err != nil {
 			return nil, fmt.Errorf("tls.certFile and tls.keyFile: %w; they must be a certificate and its key in PEM format", err)
 		}
 		config.Certificates = []tls.Certificate{pair}
 	}
 	return config, nil
+}
+
+func (c TLSConfig) keyPair() (tls.Certificate, error) {
+	certificate, err := readText(c.CertFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	key, err := readText(c.KeyFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	return tls.X509KeyPair(certificate, key)
+}
+
+// maxFileBytes is the size limit of a file with a token, a key or certificates.
+const maxFileBytes = 4 << 20
+
+// readText returns a file's text without a byte order mark, and converted from UTF-16 if the mark says so.
+func readText(path string) ([]byte, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(transform.NewReader(file, unicode.BOMOverride(transform.Nop)), maxFileBytes+1))
+	if len(text) > maxFileBytes {
+		return nil, fmt.Errorf("%s is larger than the limit of %d MiB", path, maxFileBytes>>20)
+	}
+	return text, err
 }
 
 // renewedTLS reads its files for each handshake.
@@ -101,7 +133,7 @@ type renewedToken struct {
 }
 
 func (t *renewedToken) reload() error {
-	content, err := os.ReadFile(t.path)
+	content, err := readText(t.path)
 	if err != nil {
 		return fmt.Errorf("tokenFile: %w; mount the Secret with the token there", err)
 	}

@@ -25,6 +25,8 @@ func TestARenewedTokenIsUsedAtOnce(t *testing.T) {
 		{"first\n", "Bearer first"},
 		{"second", "Bearer second"},
 		{"", "Bearer second"},
+		{"\ufeffmarked\r\n", "Bearer marked"},
+		{"\xff\xfew\x00i\x00d\x00e\x00\r\x00\n\x00", "Bearer wide"},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(step.content), 0o600))
 		send(t, pool, 1)

@@ -55,7 +55,7 @@ pub(super) fn json_lines(log: &[Value]) -> String {
 }
 
 fn read(file: impl Into<Vec<u8>>) -> anyhow::Result<RequestLog> {
-    let mut files = LogFiles::default();
+    let mut files = LogFiles::new(usize::MAX);
     files.read(Box::new(Cursor::new(file.into())), "log", false, None)?;
     RequestLog::new(files)
 }

@@ -135,6 +135,8 @@ pub(super) struct Coverage {
     pub(super) estimated: RecordCount,
     /// The first compressed file that lacks its end.
     pub(super) cut_file: Option<String>,
+    /// The place from which the log was not read, for lack of memory.
+    pub(super) first_unread: Option<String>,
     records: usize,
     #[serde(skip)]
     bytes: usize,
@@ -162,7 +164,8 @@ impl Coverage {
 
     pub(super) fn supports_all_clear(&self) -> bool {
         let missing = self.skipped.lines + self.estimated.lines;
-        self.is_sufficient() && ratio(missing, self.records) <= MAX_MISSING_SHARE
+        let is_complete = self.first_unread.is_none();
+        is_complete && self.is_sufficient() && ratio(missing, self.records) <= MAX_MISSING_SHARE
     }
 
     pub(super) fn notes(&self) -> Vec<String> {
@@ -171,6 +174,11 @@ impl Coverage {
         if let Some(file) = &self.cut_file {
             let file = printable::name(file);
             notes.push(format!("{file} is cut short, and was read up to the cut."));
+        }
+        if let Some(place) = &self.first_unread {
+            notes.push(format!(
+                "The log does not fit into memory, so this report covers only the {records} before {place}."
+            ));
         }
         if let Some(first) = self.skipped.first() {
             let size = percent(self.skipped.bytes, self.bytes);

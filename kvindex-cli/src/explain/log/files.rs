@@ -7,11 +7,23 @@ use std::rc::Rc;
 use super::coverage::{Coverage, Numbering, RecordCount, RecordPlace};
 use super::records::{Record, RecordError, Records};
 use super::{FORMAT_REMEDY, LoggedRequest, body};
+use crate::explain::changes::TooManyParts;
 use crate::failure;
 
+/// Memory that a request takes for each byte of its record, up to the end of the analysis. Logs
+/// take 1.2 to 3.5, and the rest is for tables that double.
+const MEMORY_PER_BYTE: usize = 6;
+/// Memory that a request takes whatever its size.
+const MEMORY_PER_REQUEST: usize = 4 << 10;
+/// Memory for each byte of the record that is being read, which is copied several times.
+const PEAK_MEMORY_PER_BYTE: usize = 16;
+
 /// The files that were read so far.
-#[derive(Default)]
 pub(super) struct LogFiles {
+    /// The memory of the process.
+    memory: usize,
+    /// The estimated memory of the requests so far.
+    used_memory: usize,
     requests: Vec<LoggedRequest>,
     coverage: Coverage,
     /// The lines that are no JSON. They count as skipped, unless the log is vLLM's.
@@ -20,6 +32,18 @@ pub(super) struct LogFiles {
 }
 
 impl LogFiles {
+    /// Creates an empty log, which ends where its analysis would exceed `memory` bytes.
+    pub(super) fn new(memory: usize) -> Self {
+        Self {
+            memory,
+            used_memory: 0,
+            requests: Vec::new(),
+            coverage: Coverage::default(),
+            plain_text: RecordCount::default(),
+            is_vllm_log: false,
+        }
+    }
+
     /// Reads the file at `path`. With `is_named`, the places of its records have that path.
     pub(super) fn read(
         &mut self,
@@ -28,7 +52,10 @@ impl LogFiles {
         is_named: bool,
         api: Option<Api>,
     ) -> anyhow::Result<()> {
-        let mut records = Records::open(file)?;
+        if self.coverage.first_unread.is_some() {
+            return Ok(());
+        }
+        let mut records = Records::open(file, self.memory / PEAK_MEMORY_PER_BYTE)?;
         let file = is_named.then(|| Rc::from(path));
         let place = |numbering, number| RecordPlace {
             file: file.clone(),
@@ -42,9 +69,10 @@ impl LogFiles {
         while let Some(Record { line, bytes, json }) = records.next_record()? {
             position += 1;
             let request = match json {
-                Ok(json) => {
-                    body::request(json, api).map_err(|error| format!("{error}; {FORMAT_REMEDY}"))
-                }
+                Ok(json) => body::request(json, api).map_err(|error| match error.downcast_ref() {
+                    Some(TooManyParts) => error.to_string(),
+                    None => format!("{error}; {FORMAT_REMEDY}"),
+                }),
                 Err(error @ RecordError::PlainText(_)) => {
                     self.plain_text
                         .add(&place(Numbering::Line, line), bytes, error);
@@ -54,6 +82,14 @@ impl LogFiles {
             };
             if std::mem::replace(&mut last_line, line) == line {
                 numbering = Numbering::Record;
+            }
+            if request.is_ok() {
+                self.used_memory += bytes * MEMORY_PER_BYTE + MEMORY_PER_REQUEST;
+            }
+            if self.used_memory > self.memory {
+                let place = place(numbering, numbering.select(line, position));
+                self.coverage.first_unread = Some(place.to_string());
+                break;
             }
             self.coverage.add_record(bytes);
             match request {

@@ -10,6 +10,7 @@ use super::causes_test::{
     PLANTED, analyse, analyse_file, four_applications, json_lines, message, text,
 };
 use super::coverage::Numbering;
+use super::files::LogFiles;
 use super::report::Report;
 
 type Layout = fn(&[Value]) -> Vec<u8>;
@@ -140,18 +141,47 @@ fn cut_gzip_file_keeps_the_records_before_the_cut() {
 }
 
 #[test]
+fn marked_utf16_is_read_also_if_it_is_compressed() {
+    let log = json_lines(&chat(4));
+    let expected = analyse_file(log.clone()).unwrap();
+    let marked = format!("\u{feff}{}", log.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for file in [gzip(&utf16), utf16, marked.into_bytes()] {
+        assert_eq!(figures(&analyse_file(file).unwrap()), figures(&expected));
+    }
+}
+
+#[test]
+fn log_ends_where_it_would_exceed_the_memory() {
+    let log = json_lines(&chat(2)).repeat(20_000);
+    let mut files = LogFiles::new(64 << 20);
+    for name in ["first", "second"] {
+        let file = Box::new(std::io::Cursor::new(log.clone()));
+        files.read(file, name, true, None).unwrap();
+    }
+    let (requests, coverage) = files.finish().unwrap();
+    assert!(requests.len() > 100, "{}", requests.len());
+    let place = format!("line {} of first", requests.len() + 1);
+    assert_eq!(coverage.first_unread, Some(place));
+    assert!(!coverage.supports_all_clear());
+}
+
+#[test]
+fn oversized_requests_are_skipped_with_their_limit() {
+    let message = json!({"role": "user", "content": "a b c d"});
+    for (request, limit) in [
+        (json!({"messages": vec![message; 5000]}).to_string(), "4096"),
+        (format!("[{}0]", "0,".repeat(5_000_000)), "4194304"),
+    ] {
+        let error = analyse_file(request).unwrap_err().to_string();
+        assert!(error.contains(limit) && !error.contains("jq"), "{error}");
+    }
+}
+
+#[test]
 fn other_encodings_are_named() {
-    let log = json_lines(&chat(2));
-    let utf16 =
-        |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
     let with_text = |text: &[u8]| [br#"{"prompt": ""#, text, br#""}"#].concat();
     for (file, name) in [
-        (
-            utf16(&format!("\u{feff}{log}"), u16::to_le_bytes),
-            "-f UTF-16 ",
-        ),
-        (utf16(&log, u16::to_le_bytes), "-f UTF-16LE "),
-        (utf16(&log, u16::to_be_bytes), "-f UTF-16BE "),
         (with_text(b"\xc4\xe3\xba\xc3"), "GBK"),
         // The second byte of this character is a backslash.
         (with_text(b"\x81\x5c!"), "GBK"),

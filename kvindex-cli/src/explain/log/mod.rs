@@ -33,6 +33,8 @@ mod words;
 use anyhow::{Context, anyhow};
 use futures_util::StreamExt;
 use kvindex_demo::progress::progress_bar;
+use kvindex_server::config::MemoryLimit;
+use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
@@ -79,7 +81,7 @@ pub(super) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         _ => "the log",
     };
     let report = with_client(&args.server, async |client| {
-        let mut files = LogFiles::default();
+        let mut files = LogFiles::new(usable_memory());
         for path in &args.prompts {
             let file = prompt::open("--prompts", path)?;
             let read = files.read(file, path, has_several_files, args.prompt.api);
@@ -93,12 +95,24 @@ pub(super) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         Output::Json => output::json_line(&report)?,
         Output::Table => output::line(&report.text(text_width()))?,
     }
+    if let Some(place) = &report.coverage.first_unread {
+        return Err(anyhow!(
+            "--prompts: {name} does not fit into memory, and was not read from {place} on; split it, or give the command more memory"
+        ));
+    }
     match report.coverage.skipped.first() {
         Some(first) if !report.coverage.is_sufficient() => Err(anyhow!(
             "--prompts: over a tenth of {name} was not analysed, beginning with {first}"
         )),
         _ => Ok(ExitCode::SUCCESS),
     }
+}
+
+/// Returns the lowest of the machine's memory, the control group's limit, and those of `ulimit`.
+fn usable_memory() -> usize {
+    let own_limits = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
+    let machine = MemoryLimit::for_current_process().bytes;
+    own_limits.into_iter().flatten().fold(machine, u64::min) as usize
 }
 
 impl RequestLog {

@@ -6,6 +6,8 @@
 
 use anyhow::{Context, bail};
 use flate2::bufread::MultiGzDecoder;
+use kvindex_core::limits::MAX_PROMPT_TOKENS;
+use kvindex_net::decode_text;
 use serde::de::IgnoredAny;
 use std::io::{BufRead, ErrorKind, Read};
 
@@ -13,7 +15,6 @@ use super::FORMAT_REMEDY;
 use crate::explain::json::Json;
 
 const GZIP_MAGIC: u8 = 0x1f;
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// The text before a request in vLLM's log (`log_request_body` in `request_logger.py`, 0.36).
 const VLLM_MARKER: &str = " JSON body: ";
 const READ_BYTES: usize = 1 << 20;
@@ -40,45 +41,45 @@ pub(super) enum RecordError {
         "is not UTF-8; convert a log in GBK, Latin-1 or another encoding with `iconv -f NAME -t UTF-8`, and decompress any format but gzip"
     )]
     OtherEncoding,
+    #[error("has over {MAX_PROMPT_TOKENS} tokens")]
+    TooLong,
 }
 
 /// Reads records one by one. Only the current one is in memory.
 pub(super) struct Records {
     input: Box<dyn Read>,
     buffer: Vec<u8>,
+    max_bytes: usize,
     /// The position in `buffer` of the next unread byte.
     position: usize,
     line: u64,
     /// The bytes since the start of the line.
     column: usize,
+    /// Whether the last record began like a value, but was none.
+    follows_damage: bool,
     is_vllm_log: bool,
     is_cut: bool,
 }
 
 impl Records {
-    pub(super) fn open(mut file: Box<dyn BufRead>) -> anyhow::Result<Self> {
+    /// Opens a file whose records have at most `max_bytes`.
+    pub(super) fn open(mut file: Box<dyn BufRead>, max_bytes: usize) -> anyhow::Result<Self> {
         let is_gzip = file.fill_buf().context("cannot read it")?.first() == Some(&GZIP_MAGIC);
-        let mut records = Self {
+        Ok(Self {
             input: if is_gzip {
-                Box::new(MultiGzDecoder::new(file))
+                Box::new(decode_text(MultiGzDecoder::new(file)))
             } else {
-                file
+                Box::new(decode_text(file))
             },
             buffer: Vec::new(),
+            max_bytes: max_bytes.min(MAX_RECORD_BYTES),
             position: 0,
             line: 1,
             column: 0,
+            follows_damage: false,
             is_vllm_log: false,
             is_cut: false,
-        };
-        records.read_more()?;
-        if let Some(name) = wide_encoding(&records.buffer) {
-            bail!("is encoded as {name}; convert it with `iconv -f {name} -t UTF-8`");
-        }
-        if records.buffer.starts_with(BYTE_ORDER_MARK) {
-            records.position = BYTE_ORDER_MARK.len();
-        }
-        Ok(records)
+        })
     }
 
     /// Returns true if a record came from a line of vLLM's log.
@@ -135,6 +136,19 @@ impl Records {
         if !matches!(self.unread().first(), Some(b'{' | b'[' | b'"')) {
             return Ok(Err("expected an object, an array or a string".into()));
         }
+        // A record that is cut after `[` takes all further ones for its items, up to the file's
+        // end. `IgnoredAny` would follow a run of those for each of them, but `Json` has a limit
+        // on its depth.
+        if std::mem::replace(&mut self.follows_damage, true) {
+            let start = &self.unread()[..self.unread().len().min(READ_BYTES)];
+            let mut values = serde_json::Deserializer::from_slice(start).into_iter::<Json>();
+            if let Some(Err(error)) = values.next()
+                && !error.is_eof()
+                && !has_other_encoding(start)
+            {
+                return Ok(Err(without_position(&error)));
+            }
+        }
         let length = loop {
             let mut values = serde_json::Deserializer::from_slice(self.unread()).into_iter();
             match values.next() {
@@ -144,6 +158,7 @@ impl Records {
                 _ => return Ok(Err("the file ends inside it".into())),
             }
         };
+        self.follows_damage = false;
         // This rejects the key in `"model": "m"`, and the start of `[17] INFO ready`.
         let next = self.find(length, |byte| byte != b' ')?;
         Ok(match self.unread().get(next) {
@@ -215,8 +230,8 @@ impl Records {
         self.buffer.drain(..self.position);
         self.position = 0;
         let line = self.line;
-        if self.buffer.len() > MAX_RECORD_BYTES {
-            let limit = MAX_RECORD_BYTES >> 20;
+        if self.buffer.len() > self.max_bytes {
+            let limit = self.max_bytes >> 20;
             bail!("line {line}: has over {limit} MiB; {FORMAT_REMEDY}");
         }
         let wanted = self.buffer.len().max(READ_BYTES) as u64;
@@ -235,24 +250,17 @@ impl Records {
     }
 }
 
-/// Returns the name of a file's encoding if its characters have several bytes, judging by its byte
-/// order mark, or by its first character, which is ASCII in JSON.
-fn wide_encoding(start: &[u8]) -> Option<&'static str> {
-    match start {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Some("UTF-32"),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Some("UTF-16"),
-        [1..=0xff, 0, 1..=0xff, 0, ..] => Some("UTF-16LE"),
-        [0, 1..=0xff, 0, 1..=0xff, ..] => Some("UTF-16BE"),
-        _ => None,
-    }
-}
-
 /// Returns true if a text is not UTF-8. One that was merely cut inside a character still is.
 fn has_other_encoding(text: &[u8]) -> bool {
     str::from_utf8(text).is_err_and(|error| error.error_len().is_some())
 }
 
 fn parse(text: &[u8]) -> Result<Json, RecordError> {
+    // Each item of a list takes 32 bytes, and is at least one token.
+    let commas = || text.iter().filter(|byte| **byte == b',').count();
+    if text.len() > MAX_PROMPT_TOKENS && commas() > MAX_PROMPT_TOKENS {
+        return Err(RecordError::TooLong);
+    }
     serde_json::from_slice(text).map_err(|error| {
         if has_other_encoding(text) {
             RecordError::OtherEncoding

@@ -10,6 +10,7 @@ use super::stream::{MatchRule, Selection, Stream};
 use crate::containers::Map;
 use crate::heap::{allocated, btree_bytes, vec_bytes};
 use crate::ids::StreamId;
+use crate::role::EngineRole;
 use crate::tree::owner_set::{OwnerSet, StreamNumber, Word};
 use crate::worker::WorkerSpec;
 
@@ -75,6 +76,13 @@ impl<S> Attribute<S> {
     }
 }
 
+impl<'a> Attribute<&'a str> {
+    /// Returns the attribute of a role. All spellings of a known role give the same one.
+    pub(crate) fn role(label: &'a str) -> Self {
+        Self::Role(EngineRole::parse(Some(label)).map_or(label, |role| role.name()))
+    }
+}
+
 impl hashbrown::Equivalent<Attribute<String>> for Attribute<&str> {
     fn equivalent(&self, key: &Attribute<String>) -> bool {
         *self == key.map(String::as_str)
@@ -85,7 +93,7 @@ fn attributes(spec: &WorkerSpec) -> impl Iterator<Item = Attribute<&str>> {
     let single = [
         Some(Attribute::Name(spec.id.as_str())),
         spec.address.as_deref().map(Attribute::Name),
-        spec.role.as_deref().map(Attribute::Role),
+        spec.role.as_deref().map(Attribute::role),
         spec.pd_group.as_deref().map(Attribute::PdGroup),
     ];
     let labels = spec

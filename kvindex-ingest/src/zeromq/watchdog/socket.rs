@@ -153,6 +153,17 @@ impl MeteredSocket {
         Ok(Some(frames))
     }
 
+    /// Disconnects from an endpoint or unbinds it, and discards its unread messages.
+    #[expect(clippy::disallowed_methods)]
+    pub(crate) fn end_endpoint(&self, endpoint: &str) -> zmq::Result<()> {
+        let socket = self.socket.lock();
+        // A poll prefetches only the first part of a message. libzmq aborts the process if it
+        // finds the other parts gone (its issues 2163 and 3485), so finish that message first.
+        self.receive_from(&socket)?;
+        // libzmq has one function for both, `zmq_disconnect`.
+        socket.disconnect(endpoint)
+    }
+
     /// Returns the monitor's events since the last call, each with its descriptor or error number.
     pub(crate) fn take_events(&self) -> zmq::Result<Vec<(SocketEvent, u32)>> {
         let mut meter = self.meter.lock();

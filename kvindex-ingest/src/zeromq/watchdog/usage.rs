@@ -10,7 +10,8 @@ const HANDSHAKE_BYTES: u64 = 256;
 /// start of the handshake.
 const HANDSHAKE_SKIPS: u8 = 2;
 
-/// Largest ZMTP heartbeat, rounded up. libzmq answers a heartbeat and does not store it.
+/// Largest ZMTP heartbeat, rounded up. A heartbeat takes no memory, but it can abort the process;
+/// see `QUEUED_MESSAGES`.
 const HEARTBEAT_BYTES: u64 = 32;
 
 /// Upper bound on libzmq's memory per received byte, with a margin. An empty part takes 2 bytes on

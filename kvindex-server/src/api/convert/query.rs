@@ -34,6 +34,8 @@ pub(crate) struct ValidatedQuery<'a> {
     pub(crate) tenant: &'a str,
     /// The resolved model name, if the prompt names an alias or an adapter.
     model_name: Option<Arc<str>>,
+    /// The adapter that the prompt's `model` names.
+    named_adapter: Option<Arc<str>>,
     /// The LoRA adapter: the prompt's `lora_name`, or its `model` if that names one.
     adapter: Option<&'a str>,
     form: PromptForm<'a>,
@@ -157,6 +159,7 @@ impl<'a> ValidatedQuery<'a> {
             prompt,
             tenant,
             model_name: None,
+            named_adapter: None,
             adapter: not_empty(prompt.lora_name.as_deref()),
             form,
             items,
@@ -186,17 +189,17 @@ impl<'a> ValidatedQuery<'a> {
     /// Resolves the prompt's model as an engine does: it may be an alias, or an adapter. Beside a
     /// `lora_name`, it is never an adapter.
     pub(crate) fn resolve_model(self, node: &Node) -> Self {
-        let name = self.prompt.model.as_str();
-        if self.adapter.is_none()
-            && let Some(base_model) = node.model_of_adapter(self.tenant, name)
-        {
-            return Self {
-                model_name: Some(base_model),
-                adapter: Some(name),
-                ..self
-            };
+        if self.adapter.is_some() {
+            return self.resolve_alias(node);
         }
-        self.resolve_alias(node)
+        match node.resolve_name(self.tenant, &self.prompt.model) {
+            Some(named) => Self {
+                model_name: Some(named.model),
+                named_adapter: named.adapter,
+                ..self
+            },
+            None => self,
+        }
     }
 
     /// Returns the query for the index.
@@ -212,7 +215,7 @@ impl<'a> ValidatedQuery<'a> {
             prompt,
         )
         .with_tenant(self.tenant)
-        .with_lora(self.adapter)
+        .with_lora(self.adapter.or(self.named_adapter.as_deref()))
         .with_block_size((self.prompt.block_size > 0).then_some(self.prompt.block_size))
         .with_filter(
             Filter::default()

@@ -103,6 +103,11 @@ impl ModelFleet {
         self.roster.get(engine)
     }
 
+    /// Returns the ranks that the metrics at this address cover.
+    pub(crate) fn scraped_at(&self, address: &str) -> Vec<&FleetEngine> {
+        self.roster.scraped_at(address)
+    }
+
     /// Returns one or all ranks of the worker with this id, or behind this address.
     pub(crate) fn named(
         &self,

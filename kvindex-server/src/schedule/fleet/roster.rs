@@ -76,6 +76,8 @@ pub(crate) struct Roster {
     by_stream: HashMap<StreamId, EngineId>,
     /// Engine ids, keyed by both worker id and address.
     by_name: HashMap<String, Arc<[EngineId]>>,
+    /// Maps each metrics endpoint to the positions in `engines` of the ranks that it covers.
+    by_scrape_address: HashMap<String, Vec<usize>>,
     /// One stream-to-engine table for each shard of the index.
     tables: Vec<StreamEngines>,
     /// The change counter of the node's worker registry when the workers were read; `None` before
@@ -120,8 +122,10 @@ impl Roster {
                 };
                 let own_address = worker.definition.rank_address(dp_rank);
                 let address = own_address.or_else(|| spec.address.clone());
-                let scrape_target = address
-                    .clone()
+                let scrape_target = worker
+                    .definition
+                    .rank_metrics_address(dp_rank)
+                    .or_else(|| spec.address.clone())
                     .map(|address| ScrapeTarget::new(spec, address));
                 let mut peer = DefinedPeer::for_rank(&worker.definition, dp_rank);
                 if shared_peers.contains(&spec.id) {
@@ -162,6 +166,10 @@ impl Roster {
         for (position, engine) in self.engines.iter().enumerate() {
             self.positions[engine.id.index()] = Some(position);
             self.by_stream.insert(engine.stream.clone(), engine.id);
+            if let Some(target) = &engine.scrape_target {
+                let ranks = self.by_scrape_address.entry(target.address.clone());
+                ranks.or_default().push(position);
+            }
             let worker = engine.stream.worker.as_str();
             by_name.entry(worker).or_default().push(engine.id);
             if let Some(address) = engine.address.as_deref().filter(|name| *name != worker) {
@@ -262,6 +270,12 @@ impl Roster {
             let (_, rest) = name.split_once("://")?;
             self.by_name.get(rest.split('/').next()?)
         })
+    }
+
+    /// Returns the ranks that the metrics at this address cover.
+    pub(crate) fn scraped_at(&self, address: &str) -> Vec<&FleetEngine> {
+        let positions = self.by_scrape_address.get(address).into_iter().flatten();
+        positions.map(|position| &self.engines[*position]).collect()
     }
 
     /// Returns one or all ranks of the worker with this id, or behind this address.

@@ -430,3 +430,17 @@ async fn engines_that_answer_are_preferred_and_then_those_that_are_not_drained()
     until_answering(&["drained"]).await;
     assert_rendered_by(1).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistyped_name_is_refused_also_if_no_engine_is_asked() {
+    let engine = start_engine();
+    let mut server = TestNode::start().await;
+    register(&mut server, &engine).await;
+    let request = r#"{"model": "lama", "prompt": [1, 2]}"#;
+    let (status, answer) = tokenize(&server, request, "completions").await;
+    assert_eq!(status, 404, "{answer}");
+    assert!(
+        answer.to_string().contains("known models: llama"),
+        "{answer}"
+    );
+}

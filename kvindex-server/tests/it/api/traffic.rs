@@ -29,8 +29,8 @@ async fn nothing_is_shown_before_it_is_measured() {
     node.register_as(worker("a")).await;
     let answer = traffic(&node).await;
     let model = &answer["models"][0];
-    for series in [&answer["total"], &model["series"]] {
-        assert_eq!(series["steps"].as_array().unwrap().len(), 60);
+    for (series, steps) in [(&answer["total"], 60), (&model["series"], 0)] {
+        assert_eq!(series["steps"].as_array().unwrap().len(), steps);
         for figure in ["hit_rate", "ttft_p50_ms", "error_rate", "waiting"] {
             assert_eq!(
                 series["summary"].get(figure),
@@ -40,6 +40,10 @@ async fn nothing_is_shown_before_it_is_measured() {
         }
     }
     assert_eq!(model["engines"][0]["status"], "unknown");
+
+    report(&node, json!({"reports": [served("llama", "a")]})).await;
+    let steps = &traffic(&node).await["models"][0]["series"]["steps"];
+    assert_eq!(steps.as_array().unwrap().len(), 60);
 }
 
 #[tokio::test(flavor = "multi_thread")]

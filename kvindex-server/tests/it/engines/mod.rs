@@ -6,6 +6,7 @@ mod limits;
 mod pairs;
 mod pulls;
 mod reported_cache;
+mod sglang;
 mod states;
 mod static_workers;
 mod transfers;

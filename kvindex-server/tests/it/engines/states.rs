@@ -7,6 +7,7 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestCluster, TestNode};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -240,4 +241,28 @@ async fn engine_with_slow_optional_routes_is_registered_and_not_unreachable() {
         workers.contains("does not read the engine's load") && !traffic.contains("unreachable")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn costly_page_is_read_in_a_tenth_of_the_time_and_routers_learn_of_the_pause() {
+    const COST: Duration = Duration::from_millis(150);
+    let mut node = TestNode::start().await;
+    let engine = start_engine(&mut node, "a", AWAKE).await;
+    let (sender, mut scrapes) = tokio::sync::watch::channel(Instant::now());
+    engine.answer_with("/metrics", move |_| {
+        sender.send_replace(Instant::now());
+        async {
+            tokio::time::sleep(COST).await;
+            AWAKE
+        }
+    });
+    wait::until("the node pauses", async || {
+        let state = engine_state(&node, &engine).await;
+        state.is_some_and(|state| Duration::from_millis(state.pause_ms) >= 10 * COST)
+    })
+    .await;
+    let last = *scrapes.borrow_and_update();
+    let next = wait::within_timeout("the next scrape", scrapes.changed());
+    next.await.unwrap();
+    assert!(*scrapes.borrow() - last >= 10 * COST);
 }

@@ -169,7 +169,7 @@ class AwaitedWorker(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class EngineState(_message.Message):
-    __slots__ = ("tenant", "model", "address", "scrape_id", "age_ms", "readable", "asleep", "progress", "running", "waiting", "ranks")
+    __slots__ = ("tenant", "model", "address", "scrape_id", "age_ms", "readable", "asleep", "progress", "running", "waiting", "ranks", "pause_ms")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -181,6 +181,7 @@ class EngineState(_message.Message):
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     address: str
@@ -192,7 +193,8 @@ class EngineState(_message.Message):
     running: int
     waiting: int
     ranks: _containers.RepeatedCompositeFieldContainer[RankGauges]
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., address: _Optional[str] = ..., scrape_id: _Optional[int] = ..., age_ms: _Optional[int] = ..., readable: bool = ..., asleep: bool = ..., progress: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ranks: _Optional[_Iterable[_Union[RankGauges, _Mapping]]] = ...) -> None: ...
+    pause_ms: int
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., address: _Optional[str] = ..., scrape_id: _Optional[int] = ..., age_ms: _Optional[int] = ..., readable: bool = ..., asleep: bool = ..., progress: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ranks: _Optional[_Iterable[_Union[RankGauges, _Mapping]]] = ..., pause_ms: _Optional[int] = ...) -> None: ...
 
 class RankGauges(_message.Message):
     __slots__ = ("rank", "running", "waiting", "kv_usage")

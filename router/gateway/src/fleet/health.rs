@@ -3,12 +3,13 @@
 //!
 //! The metrics usually come from a kvindex node's scrape. If that fails, the engine is not blamed,
 //! and the gateway scrapes it directly. A node's failed scrape never marks an engine unreachable,
-//! but the gateway's own can.
+//! but the gateway's own can. If the node pauses because the page is costly for the engine, the
+//! gateway pauses too.
 //!
 //! Metrics are optional. Without them, an engine's load is unknown, and only failed requests and
 //! health probes can take it out of rotation.
 
-use kvindex_engines::EngineMetrics;
+use kvindex_engines::{EngineMetrics, ScrapeCost, ScrapeReader};
 use kvindex_resilience::{MetricsView, Presence};
 use std::time::{Duration, Instant};
 
@@ -52,6 +53,8 @@ pub(super) struct NodeScrape {
     pub(super) taken_at: Instant,
     /// The scraped metrics, or `None` if the scrape failed.
     pub(super) metrics: Option<EngineMetrics>,
+    /// The time for which the node spares the engine further scrapes; usually zero.
+    pub(super) pause: Duration,
 }
 
 /// The outcome of recording a node's scrape.
@@ -79,6 +82,9 @@ pub(super) struct Health {
     is_unreachable: bool,
     /// Whether the engine counts as unreachable only because of [`Scrape::OtherModel`].
     has_other_model: bool,
+    own_scrape_cost: ScrapeCost,
+    /// The time before which the gateway spares the engine its own scrapes.
+    paused_until: Option<Instant>,
 }
 
 impl Health {
@@ -116,7 +122,15 @@ impl Health {
     /// Returns true if the gateway must scrape the engine itself, because it is unreachable or no
     /// node has recent metrics.
     pub(super) fn needs_scrape(&self, now: Instant) -> bool {
-        self.is_unreachable || !self.is_read_by_node(now)
+        let is_paused = self.paused_until.is_some_and(|until| now < until);
+        self.is_unreachable || !self.is_read_by_node(now) && !is_paused
+    }
+
+    /// Records the time that the engine took for the gateway's own scrape.
+    pub(super) fn record_scrape_time(&mut self, began: Instant, took: Duration) {
+        self.own_scrape_cost.record(took);
+        let interval = ScrapeReader::Gateway.min_interval(self.own_scrape_cost.estimate());
+        self.paused_until = Some(began + interval);
     }
 
     pub(super) fn record_node_scrape(&mut self, scrape: NodeScrape, now: Instant) -> ScrapeUse {
@@ -134,6 +148,10 @@ impl Health {
             Some(metrics) if !has_newer_scrape => {
                 self.record_metrics(metrics, taken_at);
                 ScrapeUse::Newest
+            }
+            None if self.is_read_by_node(now) => {
+                self.metrics.take_if(|_| !has_newer_scrape);
+                ScrapeUse::Outdated
             }
             None if was_read => ScrapeUse::ScrapeNow,
             _ => ScrapeUse::Outdated,
@@ -164,7 +182,9 @@ impl Health {
     fn is_read_by_node(&self, now: Instant) -> bool {
         let scrape = self.node_scrape.as_ref();
         scrape.is_some_and(|scrape| {
-            scrape.metrics.is_some() && now < scrape.taken_at + MAX_SCRAPE_AGE
+            let replaces_own = scrape.metrics.is_some() || !scrape.pause.is_zero();
+            let age = now.saturating_duration_since(scrape.taken_at);
+            replaces_own && age < MAX_SCRAPE_AGE.saturating_add(scrape.pause)
         })
     }
 
@@ -242,6 +262,7 @@ mod tests {
             ..EngineMetrics::default()
         };
         NodeScrape {
+            pause: Duration::ZERO,
             id: second.into(),
             taken_at: start + second * SECOND,
             metrics: Some(metrics),
@@ -267,6 +288,40 @@ mod tests {
             assert!(health.needs_scrape(now));
             assert_eq!(health.presence(), Presence::Up);
         }
+    }
+
+    #[test]
+    fn pause_of_a_node_also_holds_back_own_scrapes() {
+        let start = Instant::now();
+        for metrics in [Some(EngineMetrics::default()), None] {
+            let mut health = Health::default();
+            health.record_node_scrape(scrape(start, 0), start);
+            let is_readable = metrics.is_some();
+            let paused = NodeScrape {
+                metrics,
+                pause: 20 * SECOND,
+                ..scrape(start, 1)
+            };
+            let used = health.record_node_scrape(paused, start + SECOND);
+            assert_ne!(used, ScrapeUse::ScrapeNow);
+            assert_eq!(health.metrics().is_some(), is_readable);
+            assert!(!health.needs_scrape(start + 22 * SECOND));
+            assert!(health.needs_scrape(start + 25 * SECOND));
+        }
+    }
+
+    #[test]
+    fn costly_own_scrapes_are_spaced_out_unless_the_engine_is_unreachable() {
+        let mut health = Health::default();
+        let start = Instant::now();
+        for _ in 0..3 {
+            assert!(health.needs_scrape(start + SECOND));
+            health.record_scrape_time(start, SECOND / 2);
+        }
+        assert!(!health.needs_scrape(start + 19 * SECOND));
+        assert!(health.needs_scrape(start + 20 * SECOND));
+        health.record_unreachable();
+        assert!(health.needs_scrape(start + SECOND));
     }
 
     #[test]

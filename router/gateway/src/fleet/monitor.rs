@@ -92,7 +92,17 @@ impl Fleet {
             return;
         };
         let asked = engine.next_reading().await;
-        let mut scrape = match self.reader.metrics(asked, SCRAPE_TIMEOUT).await {
+        let began = Instant::now();
+        let answer = self.reader.metrics(asked, SCRAPE_TIMEOUT).await;
+        // Without a response, the time says nothing about the engine's work.
+        if !matches!(
+            answer,
+            Err(MetricsError::Call(_) | MetricsError::Timeout(_))
+        ) {
+            let mut health = engine.state.health.lock();
+            health.record_scrape_time(began, began.elapsed());
+        }
+        let mut scrape = match answer {
             Ok((status, mut metrics))
                 if !status.is_server_error() || EngineMetrics::are_off(status) =>
             {
@@ -157,5 +167,6 @@ fn node_scrape(state: &v1::EngineState, asked_at: Instant) -> Option<NodeScrape>
         id: state.scrape_id,
         taken_at: asked_at.checked_sub(Duration::from_millis(state.age_ms))?,
         metrics,
+        pause: Duration::from_millis(state.pause_ms),
     })
 }

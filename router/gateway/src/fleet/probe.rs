@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvindex_engines::EngineCall;
 use kvindex_net::Renewable;
+use kvindex_net::{MAX_CREDENTIAL_BYTES, read_text_file};
 use kvindex_resilience::Failure;
 use kvindex_resilience::{EngineKey, PROBE_TIMEOUT, Probe};
 use serde_json::json;
@@ -59,7 +60,7 @@ impl ProbeKey {
 }
 
 fn read_key(path: &Path) -> Result<HeaderMap, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let text = read_text_file(path, MAX_CREDENTIAL_BYTES).map_err(|error| error.to_string())?;
     let key = Some(text.trim()).filter(|key| !key.is_empty());
     let value = key.and_then(|key| HeaderValue::from_str(&format!("Bearer {key}")).ok());
     let mut value = value.ok_or("must contain the key as one line of text")?;

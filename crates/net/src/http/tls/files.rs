@@ -84,7 +84,7 @@ impl TlsFile {
     }
 
     fn read(&self) -> Result<(Self, Vec<u8>), TlsError> {
-        let bytes = std::fs::read(&self.path)
+        let bytes = crate::read_pem_file(&self.path)
             .map_err(|error| self.error(format!("cannot read it: {error}")))?;
         Ok((self.clone(), bytes))
     }
