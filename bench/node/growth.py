@@ -8,14 +8,18 @@ grows more than `MAX_GROWTH` times.
 """
 
 import gzip
+import itertools
 import json
 import os
+import queue
 import random
 import resource
 import struct
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +34,7 @@ BLOCK_TOKENS = 16
 SAMPLE_S = 0.3
 MAX_CALLS = 200
 COMMAND_RUNS = 3
+POLLS = 6
 LATIN = "etaoinshrdl  "
 CHINESE = "".join(map(chr, range(0x4E00, 0x4F00)))
 
@@ -196,6 +201,45 @@ def messages(count: int) -> Costs:
     for name, letters in ("Latin", LATIN), ("Chinese", CHINESE):
         log = write("log.jsonl", "".join(chat(letters, count, 4, seed=0)))
         yield f"kvindex explain --prompts, {name}", command("explain", "--prompts", log)
+    earlier, later = chat(CHINESE, count, 2, seed=0)
+    previous = "--previous", write("previous.json", earlier)
+    request = "--request", write("request.json", later)
+    yield "kvindex explain --previous", command("explain", *previous, *request)
+
+
+def adapters(count: int) -> Costs:
+    """A node polls an engine whose list of adapters keeps changing."""
+    polls = queue.Queue[None]()
+    steps = itertools.count()
+
+    class Engine(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            first = next(steps)
+            names = (f"adapter-{number}" for number in range(first, first + count))
+            cards = [{"id": MODEL}, *({"id": name, "parent": MODEL} for name in names)]
+            is_list = self.path == "/v1/models"
+            body = json.dumps({"data": cards}).encode() if is_list else b""
+            self.send_response(200 if is_list else 404)
+            self.send_header("content-length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+            if is_list:
+                polls.put(None)
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Engine) as engine:
+        threading.Thread(target=engine.serve_forever, daemon=True).start()
+        node = Node(f"127.0.0.1:{engine.server_port}")
+        before = processes.cpu_seconds(node.process)
+        for _ in range(POLLS):
+            polls.get()
+        seconds = processes.cpu_seconds(node.process) - before
+        listing = call(node, "/v1/workers")
+        yield "a poll of the engine", Cost(1000 * seconds / POLLS, listing.mebibytes)
+        yield "GET /v1/workers", listing
+        engine.shutdown()
 
 
 def recorded_batches(count: int) -> Costs:
@@ -216,6 +260,7 @@ PARTS: dict[Callable[[int], Costs], int] = {
     blocks: 50_000,
     logged_requests: 500,
     messages: 200,
+    adapters: 300,
     recorded_batches: 5_000,
 }
 

@@ -151,9 +151,12 @@ pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
     };
     let directives: Vec<_> = filter.split(',').map(normal_directive).collect();
     // A word that is no level names a module, so a mistyped level would switch the log off.
-    let has_level =
-        |directive: &String| directive.contains('=') || directive.parse::<LevelFilter>().is_ok();
-    if !directives.iter().any(has_level) {
+    let words = || {
+        directives
+            .iter()
+            .filter(|directive| !directive.contains('='))
+    };
+    if words().next().is_some() && !words().any(|word| word.parse::<LevelFilter>().is_ok()) {
         let remedy = "has no level; use off, error, warn, info, debug or trace, as in info,kvindex_ingest=debug";
         return Err(invalid(&remedy));
     }

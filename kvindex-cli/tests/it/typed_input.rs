@@ -87,7 +87,7 @@ fn log_filter_needs_a_level_and_knows_warning() {
     ] {
         assert_eq!(check(filter).code, 0, "{filter}");
     }
-    for filter in ["verbose", "inof"] {
+    for filter in ["verbose", "inof", "critical,h2=off"] {
         let ended = check(filter);
         assert!(
             ended.code == 2 && ended.err.contains("no level"),

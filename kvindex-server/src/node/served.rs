@@ -4,7 +4,7 @@
 use kvindex_core::{EngineKind, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineDescription, EngineModel, NameListing, ServedModels};
 use parking_lot::RwLock;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::ConfirmedTransfer;
@@ -74,6 +74,7 @@ struct StoredReport {
     tenant: String,
     model: Arc<str>,
     kind: EngineKind,
+    other_names: Vec<(String, NamedModel)>,
     report: Arc<EngineReport>,
     /// Why the worker's new definition from discovery or the configuration file was rejected.
     /// Cleared when the report changes, because the engine may have returned to its registered
@@ -81,32 +82,30 @@ struct StoredReport {
     refusal: Option<String>,
 }
 
-impl StoredReport {
-    /// Returns the names that lead to the worker's model besides its own, with their meanings.
-    fn other_names(&self) -> Vec<(String, NamedModel)> {
-        // A discovered engine that is not registered has no model yet, to which a name could lead.
-        if self.model.is_empty() || self.report.models.is_none() {
-            return Vec::new();
-        }
-        let engine = EngineModel {
-            indexed: Some(self.model.to_string()),
-            kind: self.kind,
-            served: self.report.models.clone(),
-        };
-        let mut names = Vec::new();
-        for name in engine.request_names() {
-            let resolved = engine.resolve(&name);
-            let meaning = NamedModel {
-                listing: resolved.listing,
-                model: Arc::clone(&self.model),
-                adapter: resolved.adapter.map(Arc::from),
-            };
-            if name != *self.model {
-                names.push((name, meaning));
-            }
-        }
-        names
+/// Returns the names that lead to a worker's model besides its own, with their meanings.
+fn other_names(worker: &WorkerSpec, report: &EngineReport) -> Vec<(String, NamedModel)> {
+    let mut names = Vec::new();
+    // A discovered engine that is not registered has no model yet, to which a name could lead.
+    if worker.model.is_empty() || report.models.is_none() {
+        return names;
     }
+    let model: Arc<str> = worker.model.as_str().into();
+    let engine = EngineModel {
+        indexed: Some(worker.model.clone()),
+        kind: worker.engine,
+        served: report.models.clone(),
+    };
+    engine.for_each_name(|name, resolved| {
+        let meaning = NamedModel {
+            listing: resolved.listing,
+            model: Arc::clone(&model),
+            adapter: resolved.adapter.map(Arc::from),
+        };
+        if name != worker.model {
+            names.push((name.to_owned(), meaning));
+        }
+    });
+    names
 }
 
 /// The model and the adapter that a request's `model` stands for.
@@ -126,9 +125,10 @@ struct OtherNames(HashMap<String, HashMap<String, Meanings>>);
 
 impl OtherNames {
     fn add(&mut self, worker: &StoredReport) {
-        for (name, meaning) in worker.other_names() {
+        for (name, meaning) in &worker.other_names {
             let known = self.0.entry(worker.tenant.clone()).or_default();
-            *known.entry(name).or_default().entry(meaning).or_default() += 1;
+            let meanings = known.entry(name.clone()).or_default();
+            *meanings.entry(meaning.clone()).or_default() += 1;
         }
     }
 
@@ -136,14 +136,16 @@ impl OtherNames {
         let Some(known) = self.0.get_mut(&worker.tenant) else {
             return;
         };
-        for (name, meaning) in worker.other_names() {
-            let Some(meanings) = known.get_mut(&name) else {
+        for (name, meaning) in &worker.other_names {
+            let Some(meanings) = known.get_mut(name) else {
                 continue;
             };
-            meanings.entry(meaning).and_modify(|workers| *workers -= 1);
+            meanings
+                .entry(meaning.clone())
+                .and_modify(|workers| *workers -= 1);
             meanings.retain(|_, workers| *workers > 0);
             if meanings.is_empty() {
-                known.remove(&name);
+                known.remove(name);
             }
         }
         if known.is_empty() {
@@ -244,6 +246,7 @@ impl EngineReports {
             tenant,
             model,
             kind: worker.engine,
+            other_names: other_names(worker, report),
             report: Arc::new(report.clone()),
             refusal: None,
         };
@@ -269,6 +272,15 @@ impl EngineReports {
 
     pub(crate) fn remove(&self, worker: &WorkerId) {
         self.0.write().remove(worker);
+    }
+
+    /// Returns the first `count` names that select an adapter at a tenant's engines.
+    pub(crate) fn adapter_names(&self, tenant: &str, count: usize) -> Vec<String> {
+        let table = self.0.read();
+        let names = table.names.0.get(tenant).into_iter().flatten();
+        let adapters = names.filter(|(_, meanings)| meanings.keys().any(|it| it.adapter.is_some()));
+        let sorted: BTreeSet<_> = adapters.map(|(name, _)| name).collect();
+        sorted.into_iter().take(count).cloned().collect()
     }
 
     /// Returns the meaning of a name that the engines of exactly one model list.

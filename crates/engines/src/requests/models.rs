@@ -132,33 +132,35 @@ impl EngineModel {
     /// Other engines are assumed to follow vLLM. If that is wrong, a match is only too short.
     #[must_use]
     pub fn resolve<'a>(&self, name: &'a str) -> ResolvedName<'a> {
+        self.resolve_with(name, |listed| self.adapters().any(|known| known == listed))
+    }
+
+    fn resolve_with<'a>(&self, name: &'a str, lists: impl Fn(&str) -> bool) -> ResolvedName<'a> {
+        let resolved = |is_listed: bool, adapter: Option<&'a str>| ResolvedName {
+            listing: if is_listed {
+                NameListing::Adapter
+            } else {
+                NameListing::Unlisted
+            },
+            adapter: adapter.filter(|adapter| !adapter.is_empty()),
+        };
         if self.has_name(name) {
             return ResolvedName {
                 listing: NameListing::Model,
                 adapter: None,
             };
         }
-        let adapter = if self.is_sglang() {
-            self.sglang_adapter(name)
-        } else {
-            Some(name)
-        };
-        let listed = adapter.unwrap_or(name);
-        let listing = if self.adapters().any(|known| known == listed) {
-            NameListing::Adapter
-        } else {
-            NameListing::Unlisted
-        };
-        ResolvedName { listing, adapter }
-    }
-
-    /// Returns the adapter in SGLang's form `base:adapter`. The base may contain colons only if it
-    /// is the model's name. SGLang does not check it otherwise.
-    fn sglang_adapter<'a>(&self, name: &'a str) -> Option<&'a str> {
+        if !self.is_sglang() {
+            return resolved(lists(name), Some(name));
+        }
         let mut bases = self.names();
         let after_base = bases.find_map(|base| name.strip_prefix(base.as_str())?.strip_prefix(':'));
-        let adapter = after_base.or(name.split_once(':').map(|(_, adapter)| adapter))?;
-        Some(adapter.trim()).filter(|adapter| !adapter.is_empty())
+        match (after_base, name.split_once(':')) {
+            (Some(adapter), _) => resolved(lists(adapter.trim()), Some(adapter.trim())),
+            // SGLang ignores another base, but that name may be meant for another model's engines.
+            (None, Some((_, adapter))) => resolved(false, Some(adapter.trim())),
+            (None, None) => resolved(lists(name), None),
+        }
     }
 
     /// Returns true if the engine lists the adapter that a request's `model` names.
@@ -167,17 +169,24 @@ impl EngineModel {
         self.resolve(name).listing == NameListing::Adapter
     }
 
-    /// Returns the values of `model` that the engine's list suggests to a client.
-    #[must_use]
-    pub fn request_names(&self) -> BTreeSet<String> {
+    /// Calls `visit` with each value of `model` that the engine's list suggests to a client, and
+    /// with its meaning. O(names × adapters).
+    pub fn for_each_name(&self, mut visit: impl FnMut(&str, ResolvedName<'_>)) {
+        let adapters: BTreeSet<&str> = self.adapters().map(String::as_str).collect();
         let mut names: BTreeSet<_> = self.names().chain(self.adapters()).cloned().collect();
         if self.is_sglang() {
+            names.retain(|name| self.has_name(name) || !name.contains(':'));
             names.insert(SGLANG_DEFAULT_NAME.into());
             for base in self.names() {
-                names.extend(self.adapters().map(|adapter| format!("{base}:{adapter}")));
+                names.extend(adapters.iter().map(|adapter| format!("{base}:{adapter}")));
             }
         }
-        names
+        for name in &names {
+            visit(
+                name,
+                self.resolve_with(name, |listed| adapters.contains(listed)),
+            );
+        }
     }
 }
 
@@ -426,6 +435,20 @@ mod tests {
             assert_eq!(select(&engines, name), expected, "{name:?}");
         }
         assert_eq!(select(&engines[..2], Some("m")), "01 m -");
+    }
+
+    #[test]
+    fn adapter_after_a_base_selects_only_the_sglang_of_that_base() {
+        let sglang = |name| engine(EngineKind::Sglang, &[name], &["sql"]);
+        let engines = [sglang("llama"), sglang("qwen")];
+        let select = |name| {
+            let all = engines.iter().collect();
+            let selected = select_model(all, Some(name), UnlistedNames::default(), |model| *model);
+            selected.map(|selected| (selected.engines.len(), selected.model, selected.adapter))
+        };
+        let expected = (1, Some("qwen".into()), Some("sql".into()));
+        assert_eq!(select("qwen:sql"), Ok(expected));
+        assert!(select("mistral:sql").is_err());
     }
 
     #[test]

@@ -11,8 +11,8 @@ use crate::explain::changes::TooManyParts;
 use crate::failure;
 
 /// Memory that a request takes for each byte of its record, up to the end of the analysis. Logs
-/// take 1.2 to 3.5, and the rest is for tables that double.
-const MEMORY_PER_BYTE: usize = 6;
+/// take 1.2 to 3.5, and the rest is for the program itself.
+const MEMORY_PER_BYTE: usize = 4;
 /// Memory that a request takes whatever its size.
 const MEMORY_PER_REQUEST: usize = 4 << 10;
 /// Memory for each byte of the record that is being read, which is copied several times.

@@ -182,6 +182,7 @@ fn oversized_requests_are_skipped_with_their_limit() {
 fn other_encodings_are_named() {
     let with_text = |text: &[u8]| [br#"{"prompt": ""#, text, br#""}"#].concat();
     for (file, name) in [
+        (b"{\0}\0\n\0".to_vec(), "iconv"),
         (with_text(b"\xc4\xe3\xba\xc3"), "GBK"),
         // The second byte of this character is a backslash.
         (with_text(b"\x81\x5c!"), "GBK"),

@@ -252,7 +252,7 @@ impl Records {
 
 /// Returns true if a text is not UTF-8. One that was merely cut inside a character still is.
 fn has_other_encoding(text: &[u8]) -> bool {
-    str::from_utf8(text).is_err_and(|error| error.error_len().is_some())
+    text.contains(&0) || str::from_utf8(text).is_err_and(|error| error.error_len().is_some())
 }
 
 fn parse(text: &[u8]) -> Result<Json, RecordError> {

@@ -9,15 +9,13 @@ use crate::node::{AgedScrape, READ_INTERVAL};
 pub(crate) fn engine_state(aged: &AgedScrape) -> v1::EngineState {
     let target = aged.scrape.target.clone();
     let pause = aged.scrape.pause();
-    // Only a router's own scrape shows whether an engine that does not respond is down.
-    let is_paused = pause > READ_INTERVAL && !aged.scrape.outcome.is_unanswered();
     let unreadable = v1::EngineState {
         tenant: target.tenant,
         model: target.model,
         address: target.address,
         scrape_id: aged.scrape.id,
         age_ms: aged.age.as_millis() as u64,
-        pause_ms: if is_paused {
+        pause_ms: if pause > READ_INTERVAL {
             pause.as_millis() as u64
         } else {
             0

@@ -110,7 +110,9 @@ async fn match_and_tokenize_read_a_name_as_sglang_does() {
         let (status, answer) = tokenize(&node, mistyped).await;
         assert_eq!(status, 404, "{answer}");
         assert!(
-            answer.to_string().contains("known models: llama"),
+            answer
+                .to_string()
+                .contains("known models: llama; adapters: llama:sql"),
             "{answer}"
         );
     }

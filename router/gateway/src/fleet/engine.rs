@@ -274,7 +274,12 @@ pub(super) fn from_workers<'a>(
                     ..Engine::new(worker, address.to_string())
                 };
             }
-            engine.metrics_address = Some(registered.clone());
+            // SGLang serves the metrics of all ranks at its first port.
+            engine.metrics_address = if worker.engine() == v1::EngineKind::Sglang {
+                worker.address.clone()
+            } else {
+                Some(registered.clone())
+            };
             // One drained worker drains the whole address, because the engine may give a request to
             // any of its ranks.
             engine.is_drained |= worker.drained;

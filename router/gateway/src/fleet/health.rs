@@ -10,7 +10,7 @@
 //! health probes can take it out of rotation.
 
 use kvindex_engines::{EngineMetrics, ScrapeCost, ScrapeReader};
-use kvindex_resilience::{MetricsView, Presence};
+use kvindex_resilience::{MetricsView, Presence, TICK};
 use std::time::{Duration, Instant};
 
 /// Timeout of the gateway's own scrape. When a scrape fails, metrics of at least this age are
@@ -85,6 +85,8 @@ pub(super) struct Health {
     own_scrape_cost: ScrapeCost,
     /// The time before which the gateway spares the engine its own scrapes.
     paused_until: Option<Instant>,
+    /// Whether that pause is longer than the usual interval.
+    has_costly_page: bool,
 }
 
 impl Health {
@@ -122,8 +124,11 @@ impl Health {
     /// Returns true if the gateway must scrape the engine itself, because it is unreachable or no
     /// node has recent metrics.
     pub(super) fn needs_scrape(&self, now: Instant) -> bool {
-        let is_paused = self.paused_until.is_some_and(|until| now < until);
-        self.is_unreachable || !self.is_read_by_node(now) && !is_paused
+        self.is_unreachable || !self.is_read_by_node(now) && !self.is_paused(now)
+    }
+
+    fn is_paused(&self, now: Instant) -> bool {
+        self.paused_until.is_some_and(|until| now < until)
     }
 
     /// Records the time that the engine took for the gateway's own scrape.
@@ -131,6 +136,7 @@ impl Health {
         self.own_scrape_cost.record(took);
         let interval = ScrapeReader::Gateway.min_interval(self.own_scrape_cost.estimate());
         self.paused_until = Some(began + interval);
+        self.has_costly_page = interval > TICK;
     }
 
     pub(super) fn record_node_scrape(&mut self, scrape: NodeScrape, now: Instant) -> ScrapeUse {
@@ -188,6 +194,18 @@ impl Health {
         })
     }
 
+    fn is_between_costly_scrapes(&self, now: Instant) -> bool {
+        let node_pauses = self
+            .node_scrape
+            .as_ref()
+            .is_some_and(|scrape| !scrape.pause.is_zero());
+        let is_due_soon = self
+            .paused_until
+            .is_some_and(|until| now < until + MAX_SCRAPE_AGE);
+        node_pauses && self.is_read_by_node(now)
+            || is_due_soon && self.has_costly_page && self.metrics.is_some()
+    }
+
     fn has_metrics_older_than(&self, age: Duration, now: Instant) -> bool {
         self.metrics
             .as_ref()
@@ -209,6 +227,8 @@ impl Health {
                 }
             }
             _ if self.has_failed_scrape => MetricsView::HidesWork,
+            // The engine has responded, and nobody has asked it since.
+            _ if self.is_between_costly_scrapes(now) => MetricsView::HidesWork,
             _ => MetricsView::Missing,
         }
     }
@@ -306,6 +326,13 @@ mod tests {
             assert_ne!(used, ScrapeUse::ScrapeNow);
             assert_eq!(health.metrics().is_some(), is_readable);
             assert!(!health.needs_scrape(start + 22 * SECOND));
+            let view = |second| health.metrics_view(start + second * SECOND);
+            assert_eq!(
+                view(22),
+                MetricsView::HidesWork,
+                "silence is no sign of a stall"
+            );
+            assert_eq!(view(25), MetricsView::Missing);
             assert!(health.needs_scrape(start + 25 * SECOND));
         }
     }
@@ -318,6 +345,11 @@ mod tests {
             assert!(health.needs_scrape(start + SECOND));
             health.record_scrape_time(start, SECOND / 2);
         }
+        health.record_scrape(page(1, Some(1)), start);
+        assert_eq!(
+            health.metrics_view(start + 19 * SECOND),
+            MetricsView::HidesWork
+        );
         assert!(!health.needs_scrape(start + 19 * SECOND));
         assert!(health.needs_scrape(start + 20 * SECOND));
         health.record_unreachable();

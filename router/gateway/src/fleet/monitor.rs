@@ -94,11 +94,8 @@ impl Fleet {
         let asked = engine.next_reading().await;
         let began = Instant::now();
         let answer = self.reader.metrics(asked, SCRAPE_TIMEOUT).await;
-        // Without a response, the time says nothing about the engine's work.
-        if !matches!(
-            answer,
-            Err(MetricsError::Call(_) | MetricsError::Timeout(_))
-        ) {
+        // An engine also builds a page that arrives too late.
+        if !matches!(answer, Err(MetricsError::Call(_))) {
             let mut health = engine.state.health.lock();
             health.record_scrape_time(began, began.elapsed());
         }
