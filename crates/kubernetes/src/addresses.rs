@@ -1,12 +1,9 @@
 //! Chooses and formats a pod's IP address.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use super::config::DiscoveryConfig;
 use super::objects::Pod;
-
-/// The address that an engine binds for the host `*`.
-pub(super) const ANY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Returns the pod's first usable address of the preferred family, or else its first usable
 /// address.

@@ -7,9 +7,8 @@
 use kvindex_core::internal::EngineRole;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use super::addresses::ANY_IPV4;
 use super::shell::{self, ShellCommand, UNKNOWN, Variables};
 use kvindex_engines::workers::{KvIdentity, KvProperty, RankRouting, RankSpread, TransferSettings};
 use kvindex_engines::{EventSocket, read_vllm_transfer_config};
@@ -40,6 +39,8 @@ pub(crate) const VLLM_PORT: u16 = 8000;
 pub(crate) const SGLANG_PORT: u16 = 30_000;
 /// The event endpoint that both engines use if `--kv-events-config` sets no `endpoint`.
 const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
+/// The address that an engine binds for the host `*`.
+pub(crate) const ANY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 /// Maximum characters of a value in a message.
 const MAX_SHOWN: usize = 100;
 

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::addresses::ANY_IPV4;
-use crate::command_line::EngineFlags;
+use crate::command_line::{ANY_IPV4, EngineFlags};
 use crate::config::PortRef;
 use crate::facts::EngineFacts;
 use crate::facts::RankPorts;

@@ -12,7 +12,7 @@ use kvindex_core::EngineKind;
 use kvindex_engines::workers::{RankRouting, WorkerDefinition};
 use kvindex_engines::{EngineAddress, EngineDescription, EventSocket};
 
-use super::addresses::ANY_IPV4;
+use super::command_line::ANY_IPV4;
 
 /// The event ports of one rank. They are `u32`, so that validating the definition detects a port
 /// above 65535.

@@ -8,8 +8,7 @@
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_engines::workers::RankRouting;
 
-use super::addresses::ANY_IPV4;
-use super::command_line::{NoEvents, RankLayout};
+use super::command_line::{ANY_IPV4, NoEvents, RankLayout};
 use super::engine_pod::EnginePod;
 use super::facts::{EngineFacts, RankPorts};
 use super::verdict::Verdict;
