@@ -83,6 +83,7 @@ pub mod node;
 pub mod pool;
 pub mod preflight;
 mod schedule;
+pub mod state;
 mod ui;
 mod workers;
 

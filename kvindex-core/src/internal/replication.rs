@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::replication::{MemberStatus, NodeAddress, NodeId, Role, ShardId, ShardLag, ShardStatus};
 
 pub use crate::replication::atomic_file::{create_folder, replace_file};
+pub use crate::replication::blocking::run_blocking;
 pub use crate::replication::counters::{LogCounters, ProposalCounters};
 pub use crate::replication::freshness::agreement::Agreement;
 pub use crate::replication::freshness::lags::ShardLags;

@@ -53,7 +53,7 @@
 // machine/           log entries, and the trait that applies them
 
 pub(crate) mod atomic_file;
-mod blocking;
+pub(crate) mod blocking;
 mod cluster_id;
 pub(crate) mod counters;
 pub(crate) mod freshness;

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::task::Poll;
 
 use crate::access::CallBudget;
-use crate::node::in_place;
+use kvindex_core::internal::replication::run_blocking;
 
 /// Runs a call to completion. Once the call is long, each poll first acquires a permit, which
 /// limits the number of threads that the caller's account (tenant, token or client address) can
@@ -22,7 +22,7 @@ pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut 
             let threads = budget.threads();
             // The semaphore is never closed.
             let _thread = threads.acquire().await;
-            poll_fn(|cx| Poll::Ready(in_place(|| call.as_mut().poll(cx)))).await
+            poll_fn(|cx| Poll::Ready(run_blocking(|| call.as_mut().poll(cx)))).await
         } else {
             poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx))).await
         };

@@ -30,6 +30,8 @@ mod settings;
 mod state;
 mod streams;
 
+pub use crate::state::HostCommand;
+pub use crate::state::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 pub use changes::forwarding::{ClusterError, PushError, WorkerError};
 pub use membership::commands::MemberError;
 pub use membership::former_members::Replaced;
@@ -41,8 +43,6 @@ pub use peers::transport::GrpcTransport;
 pub(crate) use peers::transport::NoPeers;
 pub use readiness::NotReady;
 pub use settings::{ClusterSettings, SnapshotContent};
-pub use state::command::HostCommand;
-pub use state::directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 pub use state::identity::{IdentityError, NodeRecord};
 pub use state::machine::{ApplyObserver, NodeStateMachine};
 pub use state::storage::{DataDirectory, InMemory, NodeStorage, StorageError};

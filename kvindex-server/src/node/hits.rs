@@ -52,8 +52,8 @@ impl NodeHits<'_> {
         };
         let is_kept = self
             .node
-            .registry
-            .read()
+            .state
+            .registry()
             .get(&former.id)
             .is_some_and(has_same_model);
         if let Some(hits) = self
@@ -68,7 +68,7 @@ impl NodeHits<'_> {
 
     /// Returns a worker with the statistics of its model.
     fn worker_with_hits(self, worker: &WorkerId) -> Option<(Arc<WorkerSpec>, Arc<ModelHits>)> {
-        let worker = self.node.index.load().worker(worker)?;
+        let worker = self.node.state.index().worker(worker)?;
         let hits = self.node.hits.get(&worker.tenant, &worker.model)?;
         Some((worker, hits))
     }
@@ -125,7 +125,7 @@ impl NodeHits<'_> {
     ) -> Option<u32> {
         let hits = self.node.hits.get(query.tenant, query.model)?;
         let weight = hits.sample(query, context)?;
-        let index = self.node.index.load();
+        let index = self.node.state.index();
         let now_ms = self.node.unix_ms();
         hits.record_prefix(weight, query, prepared.held_prefix(&index), context, now_ms);
         hits.record(
@@ -287,7 +287,7 @@ impl NodeHits<'_> {
         .with_block_size(Some(prefix.block_size))
         .with_min_blocks(prefix.blocks)
         .with_top_k(0);
-        let matches = self.node.index.load().find(&query).ok()?;
+        let matches = self.node.state.index().find(&query).ok()?;
         Some(matches.lengths.iter().count() as u64)
     }
 }

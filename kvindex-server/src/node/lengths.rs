@@ -11,8 +11,8 @@ use kvindex_core::state::StreamStamp;
 use kvindex_proto::v1;
 
 use super::TrustState;
-use super::registry::Registry;
 use super::trust::{StreamHealth, api_doubts, api_trust_state};
+use crate::state::Registry;
 
 /// A stream's match. The default is that of a rank that has published nothing.
 #[derive(Default)]

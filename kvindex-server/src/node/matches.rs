@@ -47,7 +47,7 @@ impl Node {
         usual_block_size: impl FnOnce() -> u32,
         counted: Option<QueryContext>,
     ) -> Result<HashedPrompt, QueryError> {
-        let index = self.index.load();
+        let index = self.state.index();
         let mut prepared = PreparedQuery::new(&index, query)?;
         self.prefix_recovery
             .offer(&index, query, || prepared.find(&index).lengths);
@@ -87,7 +87,7 @@ impl Node {
             .with_top_k(0)
             .with_stamp_lengths(true);
         // An empty prompt is always valid.
-        if let Ok(found) = self.index.load().find(&no_prompt) {
+        if let Ok(found) = self.state.index().find(&no_prompt) {
             for length in found.lengths.stamped().into_iter().flatten() {
                 if let Some(position) = position_of(length.id) {
                     stamps[position] = (length.stamp, length.block_size);
@@ -96,7 +96,7 @@ impl Node {
         }
         let health_of = self.health_lookup();
         let condition = |(stream, (stamp, block_size)): (&StreamId, (StreamStamp, u32))| {
-            let health = health_of(StreamRef {
+            let health = health_of.get(StreamRef {
                 worker: &stream.worker,
                 dp_rank: stream.dp_rank,
             });
@@ -114,8 +114,8 @@ impl Node {
         let mut conditions: Vec<_> = streams.zip(stamps).map(condition).collect();
         drop(health_of);
         for missed in self
-            .index
-            .load()
+            .state
+            .index()
             .internal()
             .streams_with_missed_events(tenant, model)
         {

@@ -1,30 +1,29 @@
-//! A node: the sharded index, the registered workers and the change feed. It applies the entries of
-//! the shards' logs (`change.rs`, `apply.rs`) and answers queries (`query.rs`).
+//! A node: the replicated state, and all that this process knows beside it. It observes that state
+//! (`state_observer.rs`), and answers queries (`query.rs`).
 
-mod apply;
 mod awaited;
-mod block_sizes;
-mod change;
+#[cfg(test)]
+mod change_test;
 mod delays;
 mod engines;
 mod feed;
 mod freezes;
 mod groups;
+mod health;
 mod hits;
 mod lengths;
 mod matches;
 pub(crate) mod metrics;
 mod observer;
-mod pieces;
 mod placement;
 mod prefix_recovery;
 mod publish;
 mod pushed_streams;
 mod query;
-mod registry;
 mod scrapes;
 mod self_check;
 mod served;
+mod state_observer;
 mod stream_budget;
 mod stream_costs;
 mod traffic;
@@ -38,23 +37,26 @@ use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
 use kvindex_core::engine::GroupKind;
-use kvindex_core::internal::replication::ShardLags;
-use kvindex_core::internal::{CacheDuplication, Namespace, Usage, Version};
+use kvindex_core::internal::replication::{ShardLags, run_blocking};
+use kvindex_core::internal::{CacheDuplication, Namespace, Usage};
 use kvindex_core::state::{IndexStats, StreamStamp};
-use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId, WorkerSpec};
+use kvindex_core::{KvIndex, StreamId, WorkerId, WorkerSpec};
 use kvindex_ingest::Subscription;
 use kvindex_ingest::internal::{PrefixRecovery, StreamStatuses};
 
 use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
 use crate::hits::{FailedQueries, HitTracker};
+#[cfg(test)]
+pub(crate) use crate::state::AppliedEntry;
+use crate::state::State;
+pub use crate::state::{
+    ChangeAnswer, IfDifferent, Registered, RegisteredWorker, WorkerChange, WorkerOrigin,
+};
 pub(crate) use awaited::AwaitedWorker;
 use awaited::AwaitedWorkers;
-pub(crate) use change::AppliedEntry;
-pub use change::{ChangeAnswer, IfDifferent, WorkerChange};
 #[cfg(test)]
 pub(crate) use engines::CUT_OFF_AFTER;
 pub(crate) use engines::is_cut_off;
@@ -65,7 +67,7 @@ pub(crate) use kvindex_ingest::internal::MAX_DELAY;
 pub use kvindex_ingest::{Trust, TrustState};
 pub(crate) use matches::StreamCondition;
 pub use metrics::Metrics;
-pub(crate) use pieces::{ImportedPiece, clear_later_ranks};
+pub(crate) use publish::publish_result;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
 pub(crate) use pushed_streams::check_pushed_stream;
 pub(crate) use query::query_for_rollup;
@@ -73,38 +75,32 @@ pub use query::{
     ExplainResult, ExplainedWorker, FindOptions, FindResult, ListedStream, ListedWorker,
     TrustedMatch,
 };
-pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub(crate) use scrapes::{
     AgedScrape, READ_INTERVAL, ScrapeOutcome, ScrapeTarget, Scrapes, TargetScrape, scrape_targets,
 };
 pub use self_check::NEVER_ANNOUNCED;
 use served::NamedModel;
 pub use served::{EngineProblem, EngineReport, EngineReports};
-pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
+pub use stream_budget::{RegisterError, StreamLimitError};
 pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
 pub(crate) use traffic::{TrafficCounts, TrafficKey, TrafficSelection};
 pub use transfers::ConfirmedTransfer;
 pub(crate) use trust::{TrustCounts, api_doubt, api_doubts, api_trust_state, lag_ms};
 
-use apply::NodeWriter;
 use delays::Delays;
 use feed::Feed;
 use freezes::AwakeLease;
 use hits::NodeHits;
-use registry::Registry;
 pub(crate) use self_check::RecentQueries;
+use state_observer::NodeObserver;
 use stream_budget::StreamBudget;
 use traffic::{NodeTraffic, TrafficTable};
 
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
 pub struct Node {
-    /// The sharded index. Replaced only before the first entry is applied, to match the cluster's
-    /// shard count.
-    index: ArcSwap<KvIndex>,
-    index_limits: IndexLimits,
-    registry: RwLock<Registry>,
+    state: Arc<State>,
     /// Notified after a change of the registry.
     registry_changed: Notify,
     awaited: AwaitedWorkers,
@@ -151,9 +147,7 @@ impl Node {
             prefix_recovery::register_metrics(&prefix_recovery, registry);
         });
         Self {
-            index: ArcSwap::from_pointee(KvIndex::with_shards(DEFAULT_SHARDS, config.index)),
-            index_limits: config.index,
-            registry: RwLock::default(),
+            state: Arc::new(State::new(DEFAULT_SHARDS, config.index)),
             registry_changed: Notify::new(),
             awaited: AwaitedWorkers::default(),
             configured_labels: RwLock::default(),
@@ -182,25 +176,30 @@ impl Node {
         (self.clock)()
     }
 
-    /// Applies a log entry's commands, preserving their order within each shard. The cluster
-    /// version, `version`, selects the rules for applying them. Unlocks the shard after every
-    /// thousand blocks or so, so that queries can run.
-    pub(crate) fn apply(&self, commands: &[Command], version: Version) -> Outcome {
-        let index = self.index.load();
-        let mut total = Outcome::default();
-        let mut by_shard: Vec<_> = commands
-            .iter()
-            .map(|command| (index.internal().worker_shard(command.worker()), command))
-            .collect();
-        by_shard.sort_by_key(|(shard, _)| *shard);
-        for commands in by_shard.chunk_by(|one, next| one.0 == next.0) {
-            let mut writer = NodeWriter::new(self, &index, commands[0].0);
-            commands
-                .iter()
-                .for_each(|(_, command)| total += writer.apply(command, version));
-            writer.finish();
-        }
-        total
+    /// Returns the workers and their blocks. Changes must go through the cluster's log.
+    pub(crate) fn state(&self) -> &Arc<State> {
+        &self.state
+    }
+
+    /// Returns an observer for a change of the state.
+    pub(crate) fn observer(&self) -> NodeObserver<'_> {
+        NodeObserver::new(self)
+    }
+
+    /// Applies a change as its log entry would.
+    #[cfg(test)]
+    pub(crate) fn apply_change(&self, change: WorkerChange, at: AppliedEntry) -> ChangeAnswer {
+        self.state.apply_change(change, at, &mut self.observer())
+    }
+
+    /// Applies a pushed batch as its log entry would.
+    #[cfg(test)]
+    pub(crate) fn publish(&self, batch: PushedBatch) -> Result<Published, PublishError> {
+        let events = Box::new(batch.hash(self)?);
+        let change = WorkerChange::Publish {
+            events: events.clone(),
+        };
+        publish_result(self.apply_change(change, AppliedEntry::at(0)), &events)
     }
 
     /// Returns the last scrapes of the engines' metrics.
@@ -211,44 +210,31 @@ impl Node {
     /// Returns the index, for reading. Changes must go through the cluster's log.
     #[must_use]
     pub fn index(&self) -> Arc<KvIndex> {
-        self.index.load_full()
-    }
-
-    /// Reshards the index to one shard per log of the cluster. Must not be called while commands
-    /// are being applied.
-    pub(crate) fn set_shard_count(&self, shards: u16) {
-        let before = self.index.load();
-        if before.shard_count() != shards {
-            let index = KvIndex::with_shards(shards, self.index_limits);
-            index
-                .import(&before.snapshot())
-                .expect("an index cannot import its own snapshot");
-            self.index.store(Arc::new(index));
-        }
+        Arc::clone(&self.state.index())
     }
 
     /// Returns how far the index has applied a stream; `None` if nothing was ever applied for it.
     #[must_use]
     pub fn stream_stamp(&self, stream: &StreamId) -> Option<StreamStamp> {
-        self.index.load().stream(stream)
+        self.state.index().stream(stream)
     }
 
     /// Returns the number of (block, owner) entries in the index.
     #[must_use]
     pub fn entry_count(&self) -> usize {
-        self.index.load().entry_count()
+        self.state.index().entry_count()
     }
 
     /// Returns the sizes of the index.
     #[must_use]
     pub fn stats(&self) -> IndexStats {
-        self.index.load().stats()
+        self.state.index().stats()
     }
 
     /// Returns the memory use of the index, by tenant.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        in_place(|| self.index.load().internal().usage())
+        run_blocking(|| self.state.index().internal().usage())
     }
 
     /// Returns how much of the device caches in the selected namespaces is duplicated. O(blocks).
@@ -256,28 +242,20 @@ impl Node {
         &self,
         is_selected: &dyn Fn(&Namespace) -> bool,
     ) -> CacheDuplication {
-        in_place(|| self.index.load().internal().cache_duplication(is_selected))
+        run_blocking(|| self.state.index().internal().cache_duplication(is_selected))
     }
 
     /// Returns a digest of the index's content.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        in_place(|| self.index.load().internal().digest())
+        run_blocking(|| self.state.index().internal().digest())
     }
 
     /// Returns a digest of one shard's index and registered workers. Equal on nodes that applied
     /// the same entries of that shard's log. O(the shard's streams + all workers).
     #[must_use]
     pub fn shard_digest(&self, shard: u16) -> u64 {
-        in_place(|| {
-            let index = self.index.load();
-            let index_digest = index.internal().shard_digest(shard);
-            let registry = self.registry.read();
-            let workers = registry
-                .all()
-                .filter(|known| index.internal().worker_shard(&known.definition.spec.id) == shard);
-            workers.fold(index_digest, |digest, known| known.add_to_digest(digest))
-        })
+        self.state.shard_digest(shard)
     }
 
     /// Subscribes to all changes from now on. The watcher ends when the node is dropped.
@@ -373,7 +351,7 @@ impl Node {
     /// its worker's [`RegisteredWorker::since`]. Reports those that do not fit in the log and the
     /// metrics.
     pub(crate) fn subscriptions(&self) -> Vec<(Subscription, u64)> {
-        let registry = self.registry.read();
+        let registry = self.state.registry();
         self.stream_budget.report(&registry);
         let over_budget = self
             .stream_budget
@@ -394,7 +372,7 @@ impl Node {
     /// Returns true if the claim's worker would have more streams or file descriptors than now. A
     /// claim states what a worker's new definition needs.
     pub(crate) fn adds_streams(&self, claim: &StreamClaim) -> bool {
-        !claim.adds_nothing(&self.registry.read())
+        !claim.adds_nothing(&self.state.registry())
     }
 
     /// Checks that the streams of a worker's new definition (`claim`) are within the limits, also
@@ -407,18 +385,18 @@ impl Node {
         claim: &'a StreamClaim,
         pending: impl Iterator<Item = &'a StreamClaim>,
     ) -> Result<(), StreamLimitError> {
-        claim.check(&self.registry.read(), pending)
+        claim.check(&self.state.registry(), pending)
     }
 
     /// Returns true if the worker is drained, or its pod is terminating.
     pub(crate) fn is_drained(&self, worker: &WorkerId) -> bool {
-        self.registry.read().is_drained(worker)
+        self.state.registry().is_drained(worker)
     }
 
     /// Returns a registered worker.
     #[must_use]
     pub fn registered_worker(&self, worker: &WorkerId) -> Option<RegisteredWorker> {
-        self.registry.read().get(worker).cloned()
+        self.state.registry().get(worker).cloned()
     }
 
     /// Returns true if the node does not receive the log of some shard, or has not caught up
@@ -435,7 +413,7 @@ impl Node {
     /// Returns the configured workers that are not registered, sorted by id.
     pub(crate) fn awaited_workers(&self) -> Vec<AwaitedWorker> {
         let awaited = self.awaited.all();
-        let registry = self.registry.read();
+        let registry = self.state.registry();
         let is_missing = |worker: &&AwaitedWorker| registry.get(&worker.spec.id).is_none();
         awaited.iter().filter(is_missing).cloned().collect()
     }
@@ -443,7 +421,7 @@ impl Node {
     /// Returns every registered worker, sorted by id.
     #[must_use]
     pub fn registered_workers(&self) -> Vec<RegisteredWorker> {
-        self.registry.read().all().cloned().collect()
+        self.state.registry().all().cloned().collect()
     }
 
     /// Returns the workers of a model, sorted by id. O(workers).
@@ -451,8 +429,8 @@ impl Node {
         let has_model = |it: &&RegisteredWorker| {
             it.definition.spec.model == model && it.definition.spec.tenant == tenant
         };
-        self.registry
-            .read()
+        self.state
+            .registry()
             .all()
             .filter(has_model)
             .cloned()
@@ -484,29 +462,29 @@ impl Node {
 
     /// Returns a number that changes with every change of a worker.
     pub(crate) fn registry_version(&self) -> u64 {
-        self.registry.read().version
+        self.state.registry().version()
     }
 
     pub(crate) fn worker_count(&self) -> usize {
-        self.registry.read().all().len()
+        self.state.registry().all().len()
     }
 
     /// Returns true if the worker is registered.
     pub(crate) fn is_registered(&self, worker: &WorkerId) -> bool {
-        self.registry.read().get(worker).is_some()
+        self.state.registry().get(worker).is_some()
     }
 
     /// Returns the tenant of a registered worker.
     pub(crate) fn worker_tenant(&self, worker: &WorkerId) -> Option<String> {
-        self.registry
-            .read()
+        self.state
+            .registry()
             .get(worker)
             .map(|known| known.definition.spec.tenant.clone())
     }
 
     /// Returns the number of ranks that a tenant's workers are defined with. O(1).
     pub(crate) fn tenant_rank_count(&self, tenant: &str) -> usize {
-        self.registry.read().stream_totals.ranks_of_tenant(tenant)
+        self.state.registry().tenant_stream_counts(tenant).ranks
     }
 
     /// Returns the registered workers by their event endpoints. O(ranks).
@@ -518,8 +496,8 @@ impl Node {
 
     /// Returns the number of registered workers of a tenant.
     pub(crate) fn tenant_worker_count(&self, tenant: &str) -> usize {
-        self.registry
-            .read()
+        self.state
+            .registry()
             .all()
             .filter(|known| known.definition.spec.tenant == tenant)
             .count()
@@ -528,8 +506,8 @@ impl Node {
     /// Calls `visit` for every registered worker, without copying. `visit` must not access the
     /// locked registry.
     pub(crate) fn for_each_worker(&self, mut visit: impl FnMut(&WorkerDefinition)) {
-        self.registry
-            .read()
+        self.state
+            .registry()
             .all()
             .for_each(|known| visit(&known.definition));
     }
@@ -537,7 +515,7 @@ impl Node {
     /// Returns the distinct block sizes with which a tenant's workers of a model were registered;
     /// `None` for workers without one. Empty if there is no worker.
     pub(crate) fn block_sizes(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
-        self.registry.read().block_sizes.get(tenant, model)
+        self.state.registry().block_sizes(tenant, model)
     }
 
     /// Checks the limit of workers for a registration while `pending` other workers are being
@@ -550,7 +528,7 @@ impl Node {
         worker: &WorkerId,
         pending: usize,
     ) -> Result<(), RegisterError> {
-        let registry = self.registry.read();
+        let registry = self.state.registry();
         if registry.get(worker).is_none() && registry.all().len() + pending >= self.max_workers {
             return Err(RegisterError::TooMany {
                 limit: self.max_workers,
@@ -572,16 +550,4 @@ pub(crate) fn unix_ms() -> u64 {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Runs `work` on this thread. A multi-threaded runtime first moves the thread's other tasks to
-/// another thread.
-pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
-    let is_multi_thread =
-        Handle::try_current().is_ok_and(|h| h.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if is_multi_thread {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
 }

@@ -32,7 +32,7 @@ impl QueryObserver<'_> {
     ) -> Option<u32> {
         let Self { node, query, .. } = self;
         node.prefix_recovery
-            .offer(&node.index.load(), query, || &answer.all_streams);
+            .offer(&node.state.index(), query, || &answer.all_streams);
         self.record_metrics(answer);
 
         let context = self.context?;

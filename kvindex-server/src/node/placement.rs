@@ -77,7 +77,7 @@ impl Node {
         if stamp.has_refused_blocks {
             return vec![refusal_problem()];
         }
-        let index = self.index.load();
+        let index = self.state.index();
         if index.internal().is_recovered_by_engine_hashes(stream) {
             // The stream's router queries by engine hashes, which need no positions.
             return Vec::new();
@@ -123,7 +123,7 @@ impl Node {
         let mut found = Vec::new();
         for known in self.workers_of_model(tenant, model) {
             let worker = &known.definition.spec;
-            let indexed = self.index.load().worker_streams(&worker.id);
+            let indexed = self.state.index().worker_streams(&worker.id);
             for (dp_rank, _, _) in indexed.into_iter().flat_map(|indexed| indexed.streams) {
                 let stream = StreamId::new(worker.id.clone(), dp_rank);
                 let problems = self.placement_problems(worker, &stream);

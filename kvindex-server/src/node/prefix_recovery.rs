@@ -9,7 +9,8 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-use super::{Node, in_place};
+use super::Node;
+use kvindex_core::internal::replication::run_blocking;
 
 /// Maximum length of a sample that is hashed inline. That takes about a millisecond, so other tasks
 /// need not move to another thread.
@@ -61,24 +62,24 @@ impl Node {
         let settings = |worker: &WorkerSpec| self.hash_settings(worker, sample.adapter());
         let hash = || {
             self.prefix_recovery
-                .hash(&self.index.load(), &sample, settings)
+                .hash(&self.state.index(), &sample, settings)
         };
         if sample.token_count() <= MAX_INLINE_TOKENS {
             hash()
         } else {
-            in_place(hash)
+            run_blocking(hash)
         }
     }
 
     /// Adds the chains of a query that another node has sampled.
     pub(crate) fn add_sampled_chains(&self, chains: SampledChains) {
-        self.prefix_recovery.add(&self.index.load(), chains);
+        self.prefix_recovery.add(&self.state.index(), chains);
     }
 
     /// Offers a query of SGLang's router as a sample.
     pub(crate) fn offer_engine_hashes(&self, query: &Query<'_>, matched_tokens: usize) {
         self.prefix_recovery
-            .offer_engine_hashes(&self.index.load(), query, matched_tokens);
+            .offer_engine_hashes(&self.state.index(), query, matched_tokens);
     }
 
     fn hash_settings(&self, worker: &WorkerSpec, adapter: Option<&str>) -> HashSettings {
@@ -86,7 +87,7 @@ impl Node {
             let report = self.reports.get(&worker.id)?;
             report.models.as_ref()?.adapter_paths.get(name).cloned()
         });
-        let registry = self.registry.read();
+        let registry = self.state.registry();
         let Some(definition) = registry.get(&worker.id).map(|known| &known.definition) else {
             return HashSettings::default();
         };

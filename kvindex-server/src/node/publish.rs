@@ -7,7 +7,7 @@ use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::ids::Generation;
 use kvindex_core::{BatchSeq, EventBatch, StreamId, WorkerId};
 
-use super::{Node, unix_ms};
+use super::{ChangeAnswer, Node, unix_ms};
 use kvindex_ingest::decode::decode;
 
 /// A pushed batch.
@@ -100,7 +100,7 @@ impl PushedBatch {
             content,
         } = self;
         let registration = {
-            let registry = node.registry.read();
+            let registry = node.state.registry();
             let Some(known) = registry.get(&stream.worker) else {
                 return Err(PublishError::UnknownWorker(stream.worker));
             };
@@ -122,7 +122,7 @@ impl PushedBatch {
                     .batch
             }
         };
-        let index = node.index.load();
+        let index = node.state.index();
         let Some(mut hasher) = index.stream_hasher(&stream, generation) else {
             return Err(PublishError::UnknownWorker(stream.worker));
         };
@@ -135,5 +135,30 @@ impl PushedBatch {
         Ok(StreamEvents::new(stream, generation, batches)
             .with_at_ms(unix_ms())
             .with_registration(registration))
+    }
+}
+
+/// Converts the result of a pushed batch.
+pub(crate) fn publish_result(
+    answer: ChangeAnswer,
+    events: &StreamEvents,
+) -> Result<Published, PublishError> {
+    let generation = events.generation;
+    let seq = events.batches.last().map_or(BatchSeq(0), |b: &Batch| b.seq);
+    match answer {
+        ChangeAnswer::Published { applied, duplicate } => Ok(Published { applied, duplicate }),
+        ChangeAnswer::PublishGap { expected } => Err(PublishError::Gap {
+            seq,
+            expected,
+            generation,
+        }),
+        ChangeAnswer::OldGeneration { current } => Err(PublishError::OldGeneration {
+            generation,
+            current,
+        }),
+        ChangeAnswer::OtherRegistration => Err(PublishError::OtherRegistration(
+            events.stream.worker.clone(),
+        )),
+        _ => Err(PublishError::UnknownWorker(events.stream.worker.clone())),
     }
 }

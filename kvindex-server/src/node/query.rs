@@ -17,21 +17,20 @@ use kvindex_core::{
 
 use kvindex_proto::v1;
 
-use super::engines::is_cut_off;
 use super::groups::GroupBest;
+use super::health::{HealthFn, HealthLookup};
 use super::lengths::group_lengths;
 use super::metrics::StreamGauges;
 use super::observer::QueryObserver;
-use super::registry::{RegisteredWorker, WorkerOrigin};
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
-use super::trust::StreamHealth;
 use super::{Node, Trust, TrustState};
 use crate::hits::{BlockEvidence, QueryContext};
+use crate::state::{RegisteredWorker, WorkerOrigin};
 use kvindex_engines::workers::{
     NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
 };
-use kvindex_ingest::internal::{EventSource, HashCheck, NodeConditions};
+use kvindex_ingest::internal::HashCheck;
 
 /// A match with its trust stamp.
 #[derive(Debug, Clone, PartialEq)]
@@ -208,7 +207,7 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn find(&self, query: &Query<'_>, options: FindOptions) -> Result<FindResult, QueryError> {
         let started = Instant::now();
-        let index = self.index.load();
+        let index = self.state.index();
         let index_query = if options.group_rollup {
             query_for_rollup(query.clone())
         } else {
@@ -269,24 +268,21 @@ impl Node {
         min_blocks: usize,
     ) -> TrustedMatches {
         let health = self.health_lookup();
-        // `health` holds this lock too, so a plain read could deadlock with a waiting writer.
-        let registry = self.registry.read_recursive();
         let trusted = |mut matched: WorkerMatch| {
-            // The index lists a worker without events as rank 0, which the worker may not have.
-            if matched.stream.applied.is_none() {
-                matched.dp_rank = registry.defined_rank(StreamRef::from(&matched));
-            }
-            let health = health(StreamRef::from(&matched));
+            let added = health.add_trust(&mut matched);
             TrustedMatch {
-                trust: health.trust(&matched.stream),
-                drained: health.drained,
-                rank_address: registry.rank_address(StreamRef::from(&matched)),
+                trust: added.trust,
+                drained: added.drained,
+                rank_address: added.rank_address,
                 matched,
             }
         };
         let workers = matches.workers.into_iter().map(trusted).collect();
         let (lengths, length_states) =
-            group_lengths(&matches.lengths, min_blocks, &registry, &health).unwrap_or_default();
+            group_lengths(&matches.lengths, min_blocks, &health.registry, |stream| {
+                health.get(stream)
+            })
+            .unwrap_or_default();
         TrustedMatches {
             prompt_tokens: matches.prompt_tokens,
             workers,
@@ -304,7 +300,7 @@ impl Node {
         let Prompt::EngineHashes(hashes) = query.prompt else {
             return None;
         };
-        let index = self.index.load();
+        let index = self.state.index();
         let sizes = index
             .internal()
             .announced_block_sizes(query.tenant, query.model);
@@ -328,7 +324,7 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn explain(&self, query: &Query<'_>) -> Result<ExplainResult, QueryError> {
         let started = Instant::now();
-        let index = self.index.load();
+        let index = self.state.index();
         let mut prepared = PreparedQuery::for_explain(&index, query)?;
         let hash_us = hash(&mut prepared);
         let mut explanation = prepared.explain(&index);
@@ -337,14 +333,12 @@ impl Node {
         }
         let no_match = prepared.no_match(&index);
         let health = self.health_lookup();
-        // `health` holds this lock too, so a plain read could deadlock with a waiting writer.
-        let registry = self.registry.read_recursive();
-        let trusted = |explanation: WorkerExplanation| {
-            let health = health(StreamRef::from(&explanation.matched));
+        let trusted = |mut explanation: WorkerExplanation| {
+            let added = health.add_trust(&mut explanation.matched);
             ExplainedWorker {
-                trust: health.trust(&explanation.matched.stream),
-                drained: health.drained,
-                rank_address: registry.rank_address(StreamRef::from(&explanation.matched)),
+                trust: added.trust,
+                drained: added.drained,
+                rank_address: added.rank_address,
                 explanation,
             }
         };
@@ -376,61 +370,8 @@ impl Node {
         query: &'q Query<'q>,
         prepare: Prepare<'q>,
     ) -> Result<QueryCost, QueryError> {
-        let index = self.index.load();
+        let index = self.state.index();
         Ok(prepare(&index, query)?.cost(&index))
-    }
-
-    /// Returns a function that looks up a stream's health. A stream without a source (an endpoint
-    /// to subscribe to) receives pushed events. A stream that has a source but no subscription
-    /// counts as disconnected.
-    pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
-        let was_frozen = self.freezes.is_recovering();
-        let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
-        let differing = Some(self.lags.load()).filter(|lags| !lags.all_agree());
-        let delays = self.delays.lookup(self.index.load().shard_count());
-        let unsupported = self.reports().unsupported();
-        let statuses = self.streams.lookup();
-        let registry = self.registry.read();
-        let over_budget = self.stream_budget.over_budget(&registry);
-        move |stream| {
-            let lacks_descriptors = over_budget
-                .as_ref()
-                .is_some_and(|streams| streams.contains(&stream));
-            let source = match statuses(stream) {
-                Some(status) => EventSource::Followed(status),
-                None if registry.has_source(stream) => EventSource::NotFollowed,
-                None => EventSource::Pushed,
-            };
-            let push_gap = match source {
-                EventSource::Pushed => self.delays.push_gap(stream),
-                EventSource::Followed(_) | EventSource::NotFollowed => None,
-            };
-            let cut_off = was_frozen
-                || late
-                    .as_ref()
-                    .and_then(|lags| lags.for_worker(stream.worker))
-                    .is_some_and(is_cut_off);
-            let diverged = differing
-                .as_ref()
-                .is_some_and(|lags| !lags.agrees_on(stream.worker));
-            let unsupported_engine = unsupported
-                .as_ref()
-                .is_some_and(|workers| workers.contains(stream.worker));
-            let conditions = NodeConditions {
-                delay: delays(stream),
-                cut_off,
-                diverged,
-                lacks_descriptors,
-                unsupported_engine,
-                ..NodeConditions::default()
-            };
-            StreamHealth {
-                source,
-                conditions,
-                push_gap,
-                drained: registry.is_drained(stream.worker),
-            }
-        }
     }
 
     /// Returns false if a stream of the worker should be connected to this node, and is not.
@@ -438,11 +379,12 @@ impl Node {
         let health = self.health_lookup();
         let mut ranks = worker.streams.iter().map(|source| source.dp_rank);
         ranks.all(|dp_rank| {
-            health(StreamRef {
-                worker: &worker.spec.id,
-                dp_rank,
-            })
-            .is_connected()
+            health
+                .get(StreamRef {
+                    worker: &worker.spec.id,
+                    dp_rank,
+                })
+                .is_connected()
         })
     }
 
@@ -457,7 +399,7 @@ impl Node {
         let mut problems: Vec<_> = self.reports.refusal(id).into_iter().collect();
         problems.extend(pair_fault.map(EngineProblem::from));
         problems.extend(self.silence_problem(worker));
-        let over_budget = self.stream_budget.over_budget(&self.registry.read());
+        let over_budget = self.stream_budget.over_budget(&self.state.registry());
         let is_over_budget = |source: &StreamSource| {
             let stream = StreamRef {
                 worker: id,
@@ -485,7 +427,7 @@ impl Node {
     /// Returns every registered worker with its streams, sorted by worker id.
     #[must_use]
     pub fn list_workers(&self) -> Vec<ListedWorker> {
-        let indexed = self.index.load().workers();
+        let indexed = self.state.index().workers();
         let known = self.registered_workers();
         let shared_peers = self.workers_with_shared_peer_address();
         let pair_faults: Vec<Option<PairFault>> = {
@@ -506,8 +448,8 @@ impl Node {
                 let report = self.listed_report(&known.definition, pair_fault.as_ref());
                 let pull_key = self.confirmed_pull_key(&known.definition, &shared_peers);
                 let shard = ShardId(
-                    self.index
-                        .load()
+                    self.state
+                        .index()
                         .internal()
                         .worker_shard(&known.definition.spec.id),
                 );
@@ -537,8 +479,8 @@ impl Node {
             lora: None,
             ..namespace
         };
-        self.index
-            .load()
+        self.state
+            .index()
             .internal()
             .namespaces()
             .into_iter()
@@ -622,7 +564,7 @@ fn listed_worker(
     report: Option<Arc<EngineReport>>,
     pull_key: Result<PullKey, NoPulls>,
     indexed: &[(DpRank, StreamStamp, usize)],
-    health: &impl Fn(StreamRef<'_>) -> StreamHealth,
+    health: &HealthLookup<'_, impl HealthFn>,
 ) -> ListedWorker {
     let sourced = definition.streams.iter().map(|source| source.dp_rank);
     let mut ranks: Vec<DpRank> = sourced
@@ -644,7 +586,7 @@ fn listed_worker(
             .iter()
             .find(|source| source.dp_rank == dp_rank)
             .cloned();
-        let health = health(stream);
+        let health = health.get(stream);
         let trust = health.trust(&stamp);
         ListedStream {
             dp_rank,

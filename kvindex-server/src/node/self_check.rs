@@ -64,7 +64,7 @@ impl Node {
     fn settled_state(&self, stream: StreamRef<'_>) -> Option<TrustState> {
         self.index().worker(stream.worker)?;
         let stamp = self.stream_stamp(&StreamId::new(stream.worker.clone(), stream.dp_rank));
-        let health = self.health_lookup()(stream);
+        let health = self.health_lookup().get(stream);
         let is_settled = health.source.status().behind.is_none();
         is_settled.then(|| health.trust(&stamp.unwrap_or_default()).state)
     }
@@ -114,12 +114,7 @@ impl Node {
 
     /// Returns the names of a tenant's models, in order.
     pub(crate) fn model_names(&self, tenant: &str) -> Vec<String> {
-        self.registry
-            .read()
-            .block_sizes
-            .models(tenant)
-            .cloned()
-            .collect()
+        self.state.registry().models(tenant).cloned().collect()
     }
 
     /// Returns the evidence about a model's engines; `None` if the model has no workers.
@@ -180,7 +175,7 @@ impl Node {
         );
         let health = self.health_lookup();
         let describe = |(dp_rank, stamp): (DpRank, StreamStamp)| {
-            let health = health(StreamRef {
+            let health = health.get(StreamRef {
                 worker: id,
                 dp_rank,
             });

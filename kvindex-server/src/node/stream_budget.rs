@@ -22,8 +22,8 @@ use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::is_within_fair_share;
 
-use super::registry::{RegisteredWorker, Registry};
 use super::stream_costs::StreamCost;
+use crate::state::{RegisteredWorker, Registry};
 
 /// The remedy for too few descriptors.
 pub(crate) const RAISE_OPEN_FILES: &str =
@@ -78,6 +78,31 @@ pub enum StreamLimitError {
     },
 }
 
+/// Why a worker was not registered.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RegisterError {
+    /// The worker is registered with another definition.
+    #[error(
+        "{worker} is already registered with another definition ({}); set replace to change it",
+        .differences.join("; ")
+    )]
+    Differs {
+        /// The worker.
+        worker: WorkerId,
+        /// One sentence for each field that differs.
+        differences: Vec<String>,
+    },
+    /// The limit of registered workers is reached.
+    #[error("{limit} workers are registered, which is the limit (limits.max_workers)")]
+    TooMany {
+        /// The limit.
+        limit: usize,
+    },
+    /// The worker's event streams exceed a limit.
+    #[error(transparent)]
+    TooManyStreams(#[from] StreamLimitError),
+}
+
 impl StreamClaim {
     /// Returns how much the claim increases the total stream cost, and its tenant's stream cost.
     fn growth(&self, registry: &Registry) -> StreamGrowth {
@@ -114,8 +139,8 @@ impl StreamClaim {
                 *kept = claim;
             }
         }
-        let mut all = registry.stream_totals.all;
-        let mut own = registry.stream_totals.tenant_cost(&self.tenant);
+        let mut all = StreamCost::from(registry.stream_counts());
+        let mut own = StreamCost::from(registry.tenant_stream_counts(&self.tenant));
         for claim in largest.into_values() {
             let growth = claim.growth(registry);
             all = all.plus(growth.all);
@@ -221,20 +246,20 @@ impl StreamBudget {
     /// Returns the streams that do not fit; `None` in the usual case that all do. O(streams) after
     /// a change of workers.
     pub(super) fn over_budget(&self, registry: &Registry) -> Option<Arc<StreamsOverBudget>> {
-        if registry.stream_totals.all.descriptors <= self.descriptors {
+        if StreamCost::from(registry.stream_counts()).descriptors <= self.descriptors {
             return None;
         }
         let mut last = self.last_over_budget.lock();
-        if last.0 != registry.version {
+        if last.0 != registry.version() {
             let streams = streams_beyond(self.descriptors, registry);
-            *last = (registry.version, Arc::new(streams));
+            *last = (registry.version(), Arc::new(streams));
         }
         Some(Arc::clone(&last.1))
     }
 
     /// Updates the metrics, and logs a change of the number of streams over the budget.
     pub(super) fn report(&self, registry: &Registry) {
-        let needed = registry.stream_totals.all.descriptors;
+        let needed = StreamCost::from(registry.stream_counts()).descriptors;
         self.needed_gauge.set(gauge_value(needed));
         let over_budget = self.over_budget(registry).unwrap_or_default();
         let streams = gauge_value(over_budget.len());

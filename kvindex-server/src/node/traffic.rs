@@ -284,7 +284,7 @@ impl NodeTraffic<'_> {
         let Ok(id) = WorkerId::new(worker) else {
             return false;
         };
-        let registry = self.node.registry.read();
+        let registry = self.node.state.registry();
         registry.get(&id).is_some_and(|known| {
             let spec = &known.definition.spec;
             spec.tenant == key.tenant && key.model.as_ref() == Some(&spec.model)

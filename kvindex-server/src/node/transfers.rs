@@ -44,7 +44,7 @@ impl Node {
             return false;
         };
         let streams = {
-            let registry = self.registry.read();
+            let registry = self.state.registry();
             let Some(known) = registry.get(worker) else {
                 return false;
             };
@@ -99,7 +99,7 @@ impl Node {
     /// another worker of their tenant. Only one engine can listen there, and it may have either
     /// worker's weights. O(ranks of all workers).
     pub(crate) fn workers_with_shared_peer_address(&self) -> BTreeSet<WorkerId> {
-        let registry = self.registry.read();
+        let registry = self.state.registry();
         let mut owners = BTreeMap::new();
         let mut shared = BTreeSet::new();
         let definitions = registry.all().map(|known| &known.definition);
@@ -138,7 +138,7 @@ impl Node {
         if !worker.is_part_of_pair() {
             return None;
         }
-        let registry = self.registry.read();
+        let registry = self.state.registry();
         let spec = &worker.spec;
         let is_drained = registry.get(&spec.id).is_some_and(|known| known.drained);
         let checked = CheckedWorker {

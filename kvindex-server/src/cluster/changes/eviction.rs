@@ -20,7 +20,7 @@ use kvindex_core::{Command, KvIndex};
 
 use crate::cluster::Cluster;
 use crate::cluster::peers::messages::{EvictionRequest, MemberRequest, NodeResponse};
-use crate::node::in_place;
+use kvindex_core::internal::replication::run_blocking;
 
 /// Interval between two checks of the index's memory use.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -77,12 +77,12 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut warned_at: Option<Instant> = None;
     loop {
         sleep(PERIOD).await;
-        let Some(limits) = in_place(|| limits_for_cap(&cluster.node.index(), cap)) else {
+        let Some(limits) = run_blocking(|| limits_for_cap(&cluster.node.index(), cap)) else {
             continue;
         };
         if limits.is_empty() && warned_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             warned_at = Some(Instant::now());
-            in_place(|| warn_of_empty_streams(&cluster.node.index(), cap));
+            run_blocking(|| warn_of_empty_streams(&cluster.node.index(), cap));
         }
         let requests = limits.into_iter().map(async |(shard, limit)| {
             let shard = ShardId(shard);
@@ -176,7 +176,7 @@ async fn evict(
         .internal()
         .barrier([*shard], ReadLevel::Linearizable, TIMEOUT);
     barrier.await.map_err(|error| error.to_string())?;
-    let commands = in_place(|| {
+    let commands = run_blocking(|| {
         let index = cluster.node.index();
         index.internal().plan_shard_eviction(
             shard.0,

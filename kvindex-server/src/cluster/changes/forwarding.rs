@@ -13,13 +13,13 @@ use super::stream_claims::HeldClaim;
 use crate::cluster::Cluster;
 use crate::cluster::peers::error::PeerCallError;
 use crate::cluster::peers::messages::{Handshake, MemberRequest, NodeRequest, NodeResponse};
-use crate::cluster::state::command::HostCommand;
-use crate::cluster::state::directory::{DirectoryAnswer, DirectoryChange};
-use crate::cluster::state::machine::DIRECTORY_SHARD;
 use crate::node::{
     ChangeAnswer, IfDifferent, PublishError, Published, RegisterError, Registered, WorkerChange,
-    WorkerOrigin,
+    WorkerOrigin, publish_result,
 };
+use crate::state::DIRECTORY_SHARD;
+use crate::state::HostCommand;
+use crate::state::{DirectoryAnswer, DirectoryChange};
 use kvindex_engines::workers::WorkerDefinition;
 
 /// Delay before the next attempt to reach a leader.
@@ -207,7 +207,7 @@ impl Cluster {
                 events: Box::new(restricted.unwrap_or_else(|| events.clone())),
             })
             .await?;
-        Ok(answer.published(&events)?)
+        Ok(publish_result(answer, &events)?)
     }
 
     /// Changes the directory of nodes.

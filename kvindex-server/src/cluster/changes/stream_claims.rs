@@ -21,8 +21,8 @@ use kvindex_engines::workers::WorkerDefinition;
 use super::forwarding::{ClusterError, WorkerError};
 use crate::cluster::Cluster;
 use crate::cluster::peers::messages::{MemberRequest, NodeResponse};
-use crate::cluster::state::machine::DIRECTORY_SHARD;
 use crate::node::{ChangeAnswer, RegisterError, StreamClaim, StreamLimitError};
+use crate::state::DIRECTORY_SHARD;
 
 /// Time limit for a call to the leader of shard 0.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

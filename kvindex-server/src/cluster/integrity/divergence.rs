@@ -22,9 +22,9 @@ use kvindex_core::replication::{NodeId, Replica, Role, ShardId, ShardStatus};
 use super::majority::{Digests, Verdict};
 use crate::cluster::Cluster;
 use crate::cluster::peers::messages::{MemberRequest, NodeResponse};
-use crate::cluster::state::checkpoints::{Checkpoint, Checkpoints};
-use crate::cluster::state::command::HostCommand;
 use crate::node::is_cut_off;
+use crate::state::HostCommand;
+use crate::state::{Checkpoint, Checkpoints};
 
 /// Maximum interval between two comparison rounds of a shard.
 const PERIOD: Duration = Duration::from_millis(500);

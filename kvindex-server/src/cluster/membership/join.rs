@@ -26,14 +26,12 @@ use crate::cluster::peers::messages::{
     BootstrapPlan, CommandProgress, Handshake, MemberRequest, NodeRequest, NodeResponse,
 };
 use crate::cluster::readiness::{self, NotReady};
-use crate::cluster::state::command::HostCommand;
-use crate::cluster::state::directory::{
-    DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand,
-};
 use crate::cluster::state::identity::NodeRecord;
-use crate::cluster::state::machine::DIRECTORY_SHARD;
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
+use crate::state::DIRECTORY_SHARD;
+use crate::state::HostCommand;
+use crate::state::{DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 
 /// Delay before retrying a step of joining or bootstrapping.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

@@ -22,15 +22,16 @@ use kvindex_core::replication::{
 };
 
 use crate::cluster::settings::SnapshotContent;
-use crate::cluster::state::command::HostCommand;
-use crate::cluster::state::directory::DirectoryChange;
 use crate::cluster::state::identity::{self, IdentityError, NodeRecord};
-use crate::cluster::state::machine::{DIRECTORY_SHARD, NodeStateMachine};
+use crate::cluster::state::machine::NodeStateMachine;
 use crate::cluster::state::storage::{
     DataDirectory, NodeStorage, StorageError, delete_damage_note,
 };
 use crate::config::Config;
 use crate::node::{Metrics, Node};
+use crate::state::DIRECTORY_SHARD;
+use crate::state::DirectoryChange;
+use crate::state::HostCommand;
 
 /// Reason why no cluster can be recovered from a data directory.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use kvindex_core::replication::MemberStatus;
 
 use super::*;
 use crate::cluster::rig_test::{Rig, SECOND};
-use crate::cluster::state::directory::{DirectoryChange, KnownNode, MemberCommand};
+use crate::state::{DirectoryChange, KnownNode, MemberCommand};
 
 const LEADER: NodeId = NodeId(1);
 const NODES: u64 = 5;

@@ -79,7 +79,8 @@ pub(crate) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
     match started {
         Err(error) if error.is_damage() => {
             // Discard the partly loaded index: snapshots of some shards may already be loaded.
-            cluster.node.remove_all_workers();
+            let node = &cluster.node;
+            node.state().remove_all_workers(&mut node.observer());
             replace_damaged_data(cluster, ours, error.to_string()).await
         }
         result => result,

@@ -13,12 +13,12 @@ use kvindex_core::internal::{ShardLimit, Version};
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId};
 use kvindex_ingest::internal::SampledChains;
 
-use crate::cluster::state::directory::{KnownNode, MemberCommand};
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{
     AgedScrape, RecentQueries, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey,
     TrafficSelection,
 };
+use crate::state::{KnownNode, MemberCommand};
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version
 /// must be able to read it, so its format never changes.

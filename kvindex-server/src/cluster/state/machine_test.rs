@@ -11,12 +11,16 @@ use kvindex_core::{
     BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
 };
 
+use kvindex_core::WorkerId;
+use kvindex_core::internal::replication::{ShardCommand, Versions};
+
 use super::*;
 use crate::config::Config;
 use crate::node::{
     FeedKind, FindOptions, IfDifferent, Metrics, PushedBatch, PushedContent, TrustState,
     WorkerChange, WorkerOrigin,
 };
+use crate::state::{AppliedEntry, HostCommand};
 use kvindex_engines::workers::RawWorker;
 
 const SHARD: ShardId = ShardId(0);
@@ -173,12 +177,13 @@ fn node_reports_the_lost_blocks_and_accepts_the_next_batch() {
 #[test]
 fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
     let all_lost = |period: u64| {
-        let node = replica().node;
+        let replica = replica();
+        let node = Arc::clone(&replica.node);
         inject_panics(1, period);
-        node.apply(
-            &[Command::Events(batch("a", 1, &[4]).hash(&node).unwrap())],
-            Version::NEWEST,
-        );
+        let command =
+            ShardCommand::Index(Command::Events(batch("a", 1, &[4]).hash(&node).unwrap()));
+        let at = LogPosition { term: 1, index: 3 };
+        replica.apply(SHARD, at, entry(vec![command])).unwrap();
         inject_panics(0, 0);
         node.index().internal().check_invariants().unwrap();
         (node.entry_count() == 0).then_some(node)
@@ -204,10 +209,13 @@ fn checkpoint_shows_a_difference_in_blocks_or_in_the_registry() {
     };
     drained.node.apply_change(drain, AppliedEntry::at(3));
     let digest = |replica: &NodeStateMachine| {
-        replica.update_checkpoints(SHARD, Checkpoints::record_change);
+        let nobody = WorkerId::new("nobody").unwrap();
+        let change = ShardCommand::Index(Command::Unregister { worker: nobody });
         let command = ShardCommand::Host(HostCommand::Checkpoint.to_bytes());
         let at = LogPosition { term: 1, index: 4 };
-        replica.apply(SHARD, at, entry(vec![command])).unwrap();
+        replica
+            .apply(SHARD, at, entry(vec![change, command]))
+            .unwrap();
         let checkpoints = replica.checkpoints(SHARD).unwrap().borrow();
         assert!(
             !checkpoints.has_new_changes(),

@@ -9,9 +9,13 @@ use kvindex_core::{BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, Even
 use kvindex_engines::workers::RawWorker;
 use xxhash_rust::xxh3::xxh3_64;
 
+use kvindex_core::WorkerId;
+use kvindex_core::internal::replication::{ShardCommand, Versions};
+
 use super::*;
 use crate::config::Config;
 use crate::node::{IfDifferent, Metrics, PushedBatch, PushedContent, WorkerChange, WorkerOrigin};
+use crate::state::HostCommand;
 
 const SHARD: ShardId = ShardId(0);
 
@@ -289,7 +293,7 @@ fn undecodable_piece_is_refused_whatever_its_checksum() {
     const BODY_OFFSET: usize = 24;
     const RESERVED_BYTE: u8 = 0xc1;
     let mut piece = only_piece();
-    let export_start = piece.len() - split_piece(&piece).unwrap().1.len();
+    let export_start = piece.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     piece[export_start + BODY_OFFSET] = RESERVED_BYTE;
     let damaged = replica().import(SHARD, &StreamRange::default(), &piece.clone().into());
     assert_eq!(

@@ -7,9 +7,9 @@ use tempfile::TempDir;
 use kvindex_core::internal::replication::log_store::{BackendKind, LogError};
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, NodeIdentity};
 
-use super::directory::KnownNode;
 use super::identity::{IdentityError, NodeRecord};
 use super::storage::{DataDirectory, NodeStorage};
+use crate::state::KnownNode;
 
 fn directory(folder: &TempDir) -> DataDirectory {
     DataDirectory {

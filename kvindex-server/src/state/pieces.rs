@@ -2,11 +2,13 @@
 
 use kvindex_core::SnapshotError;
 use kvindex_core::internal::{StreamRange, Version};
-use kvindex_core::{Command, StreamId};
+use kvindex_core::{Command, StreamId, WorkerId};
 use kvindex_net::catch_panic;
+use std::collections::BTreeSet;
 
-use super::Node;
+use super::observer::{Event, Observer, report};
 use super::registry::RegisteredWorker;
+use super::store::State;
 
 /// Why a piece of a snapshot was not imported.
 #[derive(Debug, thiserror::Error)]
@@ -33,11 +35,11 @@ impl ImportedPiece<'_> {
     ///
     /// # Errors
     /// Returns an error if the export has a wrong checksum, or if the index cannot import it whole.
-    pub(super) fn import_streams(&self, node: &Node) -> Result<(), ImportError> {
+    fn import_streams(&self, state: &State) -> Result<(), ImportError> {
         if self.export.is_empty() {
             return Ok(());
         }
-        let index = node.index();
+        let index = state.index();
         catch_panic(|| {
             index
                 .internal()
@@ -48,13 +50,47 @@ impl ImportedPiece<'_> {
     }
 }
 
+impl State {
+    /// Imports a snapshot piece, which covers a range of streams: replaces the workers in `before`
+    /// with the piece's workers, and the streams in that range with the piece's streams.
+    pub(super) fn import(
+        &self,
+        before: &[WorkerId],
+        piece: ImportedPiece<'_>,
+        observer: &mut dyn Observer,
+    ) -> Result<(), ImportError> {
+        let kept: BTreeSet<&WorkerId> = piece
+            .workers
+            .iter()
+            .map(|known| &known.definition.spec.id)
+            .collect();
+        for worker in before.iter().filter(|id| !kept.contains(id)) {
+            self.remove_worker(worker, Version::NEWEST, observer);
+        }
+        piece.import_streams(self)?;
+        for worker in &piece.workers {
+            report(observer, Event::Registering(worker));
+            report(observer, Event::Imported(worker));
+        }
+        let replaced: Vec<_> = {
+            let mut registry = self.registry.write();
+            let workers = piece.workers.into_iter();
+            workers.map(|worker| registry.insert(worker)).collect()
+        };
+        for before in &replaced {
+            report(observer, Event::RegistryChanged(before.as_ref()));
+        }
+        Ok(())
+    }
+}
+
 /// Drops the blocks of the ranks above `last` in the same worker; later pieces will replace them.
 /// Call it before replaying log entries for the streams up to `last`.
 ///
 /// All ranks share the worker's limit on index namespaces. Outdated blocks of the higher ranks
 /// could exhaust it, and this node would then refuse blocks that the snapshot's source node stored.
-pub(crate) fn clear_later_ranks(node: &Node, last: &StreamId) {
-    let Some(known) = node.index().worker_streams(&last.worker) else {
+pub(crate) fn clear_later_ranks(state: &State, last: &StreamId, observer: &mut dyn Observer) {
+    let Some(known) = state.index().worker_streams(&last.worker) else {
         return;
     };
     let mut commands = Vec::new();
@@ -67,5 +103,5 @@ pub(crate) fn clear_later_ranks(node: &Node, last: &StreamId) {
             commands.push(Command::Clear { stream, at_ms: 0 });
         }
     }
-    node.apply(&commands, Version::NEWEST);
+    state.apply(&commands, Version::NEWEST, observer);
 }

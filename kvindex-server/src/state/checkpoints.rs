@@ -9,15 +9,16 @@ const KEPT: usize = 16;
 
 /// A node's digest of a shard at a checkpoint entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Checkpoint {
+pub struct Checkpoint {
     /// Log index of the checkpoint entry.
-    pub(crate) index: u64,
-    pub(crate) digest: u64,
+    pub index: u64,
+    /// The digest.
+    pub digest: u64,
 }
 
 /// The checkpoints of one shard on this node. They are not included in snapshots.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
+pub struct Checkpoints {
     /// The most recent checkpoints, oldest first.
     recent: VecDeque<Checkpoint>,
     /// Whether the shard has changed since the latest checkpoint.
@@ -42,17 +43,19 @@ impl Checkpoints {
         self.recent.clear();
     }
 
-    pub(crate) fn has_new_changes(&self) -> bool {
+    /// Returns true if the shard has changed since the latest checkpoint.
+    pub fn has_new_changes(&self) -> bool {
         self.has_new_changes
     }
 
     /// Returns the latest checkpoint, or `None` if none was recorded since the node started or
     /// imported a snapshot.
-    pub(crate) fn latest(&self) -> Option<Checkpoint> {
+    pub fn latest(&self) -> Option<Checkpoint> {
         self.recent.back().copied()
     }
 
-    pub(crate) fn digest_at(&self, index: u64) -> Option<u64> {
+    /// Returns the digest at the checkpoint entry `index`, if it is still known.
+    pub fn digest_at(&self, index: u64) -> Option<u64> {
         let mut recent = self.recent.iter();
         let checkpoint = recent.find(|checkpoint| checkpoint.index == index)?;
         Some(checkpoint.digest)

@@ -10,8 +10,7 @@ use kvindex_core::internal::StreamRef;
 use kvindex_core::{DpRank, StreamId, WorkerId};
 
 use super::block_sizes::BlockSizes;
-use super::stream_budget::StreamLimitError;
-use super::stream_costs::StreamTotals;
+use super::stream_counts::{StreamCounts, StreamTotals};
 use kvindex_engines::workers::{AllowedPairs, CheckedWorker, PairCheck, WorkerDefinition};
 
 /// Source of a registration.
@@ -51,11 +50,12 @@ pub struct RegisteredWorker {
 impl RegisteredWorker {
     /// Returns true if the worker must get no new requests, because it is drained or its pod is not
     /// ready.
-    pub(crate) fn is_withdrawn(&self) -> bool {
+    pub fn is_withdrawn(&self) -> bool {
         self.drained || self.definition.pod_unready
     }
 
-    pub(super) fn for_pair_check(&self) -> CheckedWorker<'_> {
+    /// Returns the worker as the check of P/D pairs reads it.
+    pub fn for_pair_check(&self) -> CheckedWorker<'_> {
         CheckedWorker {
             definition: &self.definition,
             is_withdrawn: self.is_withdrawn(),
@@ -71,7 +71,7 @@ impl RegisteredWorker {
 
     /// Returns true if the worker's event subscriptions can continue under the new definition,
     /// because only descriptive fields differ. No other rule reopens a stream.
-    pub(crate) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
+    pub fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
         let known = &self.definition;
         known.keeps_blocks_under(definition)
             && known.gap_policy == definition.gap_policy
@@ -95,38 +95,13 @@ pub enum Registered {
     Replaced,
 }
 
-/// Why a worker was not registered.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RegisterError {
-    /// The worker is registered with another definition.
-    #[error(
-        "{worker} is already registered with another definition ({}); set replace to change it",
-        .differences.join("; ")
-    )]
-    Differs {
-        /// The worker.
-        worker: WorkerId,
-        /// One sentence for each field that differs.
-        differences: Vec<String>,
-    },
-    /// The limit of registered workers is reached.
-    #[error("{limit} workers are registered, which is the limit (limits.max_workers)")]
-    TooMany {
-        /// The limit.
-        limit: usize,
-    },
-    /// The worker's event streams exceed a limit.
-    #[error(transparent)]
-    TooManyStreams(#[from] StreamLimitError),
-}
-
 /// Where the ranks of a worker serve requests.
 #[derive(Debug)]
-pub(super) struct WorkerAddresses {
+pub struct WorkerAddresses {
     worker: Option<String>,
     /// Maps each rank to its address, if that differs from the worker's. Empty if the definition
     /// has no rank other than 0.
-    pub(super) ranks: BTreeMap<DpRank, Option<String>>,
+    pub ranks: BTreeMap<DpRank, Option<String>>,
 }
 
 impl WorkerAddresses {
@@ -143,14 +118,15 @@ impl WorkerAddresses {
     }
 
     /// Returns the address that serves a rank.
-    pub(super) fn get(&self, rank: DpRank) -> Option<&str> {
+    pub fn get(&self, rank: DpRank) -> Option<&str> {
         let own = self.ranks.get(&rank).and_then(Option::as_deref);
         own.or(self.worker.as_deref())
     }
 }
 
+/// The registered workers, with the lookups that queries need.
 #[derive(Debug, Default)]
-pub(super) struct Registry {
+pub struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
     /// Streams that have a source: an endpoint that kvindex subscribes to. Kept as a hash set,
     /// because a query looks up every stream in its result.
@@ -162,19 +138,50 @@ pub(super) struct Registry {
     addresses: hashbrown::HashMap<WorkerId, WorkerAddresses>,
     /// The P/D pairs of `workers`, computed on the first use after a change.
     allowed_pairs: OnceLock<Arc<AllowedPairs>>,
-    pub(super) block_sizes: BlockSizes,
-    pub(super) stream_totals: StreamTotals,
-    /// Counter that is incremented on every change.
-    pub(super) version: u64,
+    block_sizes: BlockSizes,
+    stream_totals: StreamTotals,
+    version: u64,
 }
 
 impl Registry {
-    pub(super) fn get(&self, worker: &WorkerId) -> Option<&RegisteredWorker> {
+    /// Returns a number that changes with every change of a worker.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns the distinct block sizes with which a tenant's workers of a model were registered;
+    /// `None` for workers without one. Empty if there is no worker.
+    pub fn block_sizes(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
+        self.block_sizes.get(tenant, model)
+    }
+
+    /// Returns the names of a tenant's models, in order.
+    pub fn models(&self, tenant: &str) -> impl Iterator<Item = &String> {
+        self.block_sizes.models(tenant)
+    }
+
+    /// Returns true if the tenant has a worker.
+    pub fn has_tenant(&self, tenant: &str) -> bool {
+        self.block_sizes.has_tenant(tenant)
+    }
+
+    /// Returns the ranks and streams of all workers. O(1).
+    pub fn stream_counts(&self) -> StreamCounts {
+        self.stream_totals.all
+    }
+
+    /// Returns the ranks and streams of a tenant's workers. O(1).
+    pub fn tenant_stream_counts(&self, tenant: &str) -> StreamCounts {
+        self.stream_totals.for_tenant(tenant)
+    }
+
+    /// Returns a registered worker.
+    pub fn get(&self, worker: &WorkerId) -> Option<&RegisteredWorker> {
         self.workers.get(worker)
     }
 
     /// Inserts a worker, and returns its previous entry.
-    pub(super) fn insert(&mut self, worker: RegisteredWorker) -> Option<RegisteredWorker> {
+    pub fn insert(&mut self, worker: RegisteredWorker) -> Option<RegisteredWorker> {
         let before = self.remove(&worker.definition.spec.id);
         self.block_sizes.add(&worker.definition);
         self.stream_totals.add(&worker.definition);
@@ -192,7 +199,7 @@ impl Registry {
     }
 
     /// Removes a worker, and returns its entry.
-    pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
+    pub fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
         self.version += 1;
         self.allowed_pairs.take();
         let known = self.workers.remove(worker)?;
@@ -206,12 +213,13 @@ impl Registry {
         Some(known)
     }
 
-    pub(super) fn all(&self) -> impl ExactSizeIterator<Item = &RegisteredWorker> {
+    /// Returns all workers, sorted by id.
+    pub fn all(&self) -> impl ExactSizeIterator<Item = &RegisteredWorker> {
         self.workers.values()
     }
 
     /// Returns which workers may form P/D pairs. O(workers) after a change, and O(1) otherwise.
-    pub(super) fn allowed_pairs(&self) -> Arc<AllowedPairs> {
+    pub fn allowed_pairs(&self) -> Arc<AllowedPairs> {
         let pairs = self.allowed_pairs.get_or_init(|| {
             let check = PairCheck::new(self.all().map(RegisteredWorker::for_pair_check));
             Arc::new(check.into_allowed_pairs())
@@ -219,12 +227,13 @@ impl Registry {
         Arc::clone(pairs)
     }
 
-    pub(super) fn addresses(&self, worker: &WorkerId) -> Option<&WorkerAddresses> {
+    /// Returns the addresses of a worker's ranks.
+    pub fn addresses(&self, worker: &WorkerId) -> Option<&WorkerAddresses> {
         self.addresses.get(worker)
     }
 
     /// Returns a stream's rank, or its worker's first rank if the worker does not have that one.
-    pub(super) fn defined_rank(&self, stream: StreamRef<'_>) -> DpRank {
+    pub fn defined_rank(&self, stream: StreamRef<'_>) -> DpRank {
         let ranks = self
             .addresses(stream.worker)
             .map(|addresses| &addresses.ranks);
@@ -234,19 +243,20 @@ impl Registry {
     }
 
     /// Returns the address of a rank if it differs from its worker's.
-    pub(super) fn rank_address(&self, stream: StreamRef<'_>) -> Option<String> {
+    pub fn rank_address(&self, stream: StreamRef<'_>) -> Option<String> {
         self.addresses(stream.worker)?
             .ranks
             .get(&stream.dp_rank)?
             .clone()
     }
 
-    pub(super) fn is_drained(&self, worker: &WorkerId) -> bool {
+    /// Returns true if the worker is drained, or its pod is terminating.
+    pub fn is_drained(&self, worker: &WorkerId) -> bool {
         self.drained.contains(worker)
     }
 
     /// Returns true if the worker has a source for this stream, so that kvindex subscribes to it.
-    pub(super) fn has_source(&self, stream: StreamRef<'_>) -> bool {
+    pub fn has_source(&self, stream: StreamRef<'_>) -> bool {
         self.with_source.contains(&stream)
     }
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::change::WorkerChange;
 use super::directory::DirectoryChange;
-use crate::node::WorkerChange;
 
 /// A change that a shard's leader proposes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
