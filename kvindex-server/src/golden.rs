@@ -15,9 +15,13 @@ use strum::VariantNames;
 /// Length of the header before a response's body: the format version and one more byte.
 const HEAD_BYTES: usize = 2;
 
+fn path(name: &str) -> String {
+    format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
 /// Returns a golden file. With `KVINDEX_WRITE_GOLDEN`, first replaces it by `current`.
 pub(crate) fn file(name: &str, current: &[u8]) -> Vec<u8> {
-    let path = format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"));
+    let path = path(name);
     if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, current).unwrap();
     }
@@ -31,16 +35,40 @@ where
     T: Serialize + DeserializeOwned + VariantNames + PartialEq + Debug,
 {
     let bodies: Vec<_> = examples.iter().map(encode_body).collect();
+    let released = parse_all(&file(name, &bodies.concat()));
+    check_against(released, examples);
+}
+
+/// Like [`check_messages`], for a file that also has the messages of the type `Other`.
+pub(crate) fn check_messages_beside<Other: VariantNames, T>(name: &str, examples: &[T])
+where
+    T: Serialize + DeserializeOwned + VariantNames + PartialEq + Debug,
+{
+    let mut released = parse_all(&std::fs::read(path(name)).unwrap());
+    released.retain(|message| {
+        let kind = variant_name(message);
+        T::VARIANTS.contains(&kind.as_str()) || !Other::VARIANTS.contains(&kind.as_str())
+    });
+    check_against(released, examples);
+}
+
+fn check_against<T>(released: Vec<Value>, examples: &[T])
+where
+    T: Serialize + DeserializeOwned + VariantNames + PartialEq + Debug,
+{
+    let bodies: Vec<_> = examples.iter().map(encode_body).collect();
     let kinds: BTreeSet<_> = bodies
         .iter()
         .map(|body| variant_name(&parse(&mut &body[..])))
         .collect();
     assert_eq!(kinds, T::VARIANTS.iter().map(ToString::to_string).collect());
 
-    let golden = file(name, &bodies.concat());
-    let mut golden = golden.as_slice();
-    for (example, body) in examples.iter().zip(&bodies) {
-        let released = parse(&mut golden);
+    assert_eq!(
+        released.len(),
+        examples.len(),
+        "each message needs an example"
+    );
+    for ((example, body), released) in examples.iter().zip(&bodies).zip(released) {
         let current = parse(&mut &body[..]);
         assert!(
             contains(&current, &released),
@@ -49,7 +77,6 @@ where
         assert_eq!(receive::<T>(&released), *example);
         assert_eq!(receive::<T>(&with_added_fields(current)), *example);
     }
-    assert!(golden.is_empty(), "{name} has a message without an example");
 }
 
 /// Builds a value whose fields are private from another one with the same fields.
@@ -63,6 +90,10 @@ fn encode_body(message: &impl Serialize) -> Vec<u8> {
 
 fn parse(bytes: &mut &[u8]) -> Value {
     rmpv::decode::read_value(bytes).unwrap()
+}
+
+fn parse_all(mut bytes: &[u8]) -> Vec<Value> {
+    std::iter::from_fn(|| (!bytes.is_empty()).then(|| parse(&mut bytes))).collect()
 }
 
 fn receive<T: DeserializeOwned>(body: &Value) -> T {

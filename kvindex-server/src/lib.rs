@@ -74,6 +74,7 @@ pub mod cluster;
 mod compat;
 pub mod config;
 mod engines;
+mod exchange;
 #[doc(hidden)]
 pub mod fuzz;
 #[cfg(test)]

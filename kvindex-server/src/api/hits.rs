@@ -9,7 +9,7 @@ use kvindex_proto::v1;
 use super::Api;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
-use crate::cluster::peers::statistics::hits_of_peers;
+use crate::exchange::statistics::hits_of_peers;
 use crate::hits::{
     self, Bin, HitCounts, HitRate, ModelTimeline, ModelVerdict, QueryContext, QueryFailure,
     QueryScope, RETENTION_MS, RateSource, Timeline,

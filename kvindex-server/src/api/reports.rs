@@ -22,7 +22,7 @@ use super::convert::{self, MAX_REPORTS};
 use super::error::{ApiError, ApiErrorKind};
 use super::hits::capped;
 use crate::access::Caller;
-use crate::cluster::peers::statistics::forward_report;
+use crate::exchange::statistics::forward_report;
 use crate::hits::{ReportedLoss, RouteReport, UnmatchedRequest};
 use crate::node::TrafficKey;
 use crate::schedule::{ModelKey, Report, SchedulerCall, SchedulerReply};

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use super::Api;
 use crate::access::Caller;
-use crate::cluster::peers::statistics::queries_of_peers;
+use crate::exchange::statistics::queries_of_peers;
 use crate::hits::{FailureSum, HitFinding, ModelVerdict, QueryFailure, RouterEvidence};
 use crate::node::TrafficKey;
 

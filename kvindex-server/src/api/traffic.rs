@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use super::Api;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
-use crate::cluster::peers::statistics::traffic_of_peers;
+use crate::exchange::statistics::traffic_of_peers;
 use crate::node::scrape_targets;
 use crate::node::{Node, ScrapeOutcome, TrafficCounts, TrafficKey, TrafficSelection};
 

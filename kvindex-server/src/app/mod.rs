@@ -241,7 +241,7 @@ impl App {
         );
         tasks.spawn("self-check", Arc::clone(&services.api).repeat_self_check());
         tasks.spawn("connections between peers", opener.run());
-        for (name, task) in services.scheduling_tasks() {
+        for (name, task) in services.tasks() {
             tasks.spawn(name, task);
         }
         calls_may_begin.send_replace(true);

@@ -13,12 +13,14 @@ use crate::cluster::{Cluster, PeerHandler};
 use crate::compat;
 use crate::config::Config;
 use crate::engines::Engines;
+use crate::exchange::{Responder, query_samples};
 use crate::node::Node;
 use crate::schedule::{ModelKey, SchedulerState, Schedulers};
 
 /// A node's API and its schedulers.
 #[derive(Debug)]
 pub struct Services {
+    node: Arc<Node>,
     cluster: Arc<Cluster>,
     pub(super) access: Arc<Access>,
     pub(super) engines: Arc<Engines>,
@@ -57,6 +59,7 @@ impl Services {
             tasks,
         ));
         Ok(Self {
+            node: Arc::clone(node),
             cluster: Arc::clone(cluster),
             access,
             engines,
@@ -65,11 +68,14 @@ impl Services {
         })
     }
 
-    /// Returns the tasks of the schedulers, with their names. The caller must run them. None of
+    /// Returns the tasks that call other nodes, with their names. The caller must run them. None of
     /// them returns.
     #[must_use]
-    pub fn scheduling_tasks(&self) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
-        self.schedulers.tasks()
+    pub fn tasks(&self) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
+        let samples = query_samples::run(Arc::clone(&self.node), Arc::clone(&self.cluster));
+        let mut tasks = self.schedulers.tasks();
+        tasks.push(("sampled queries", Box::pin(samples)));
+        tasks
     }
 
     /// Returns a handler for the calls of clients. Each request needs a
@@ -105,6 +111,10 @@ fn model_key(tenant: &str, model: &str) -> ModelKey {
 /// Handles the messages of other nodes.
 impl PeerHandler for Services {
     fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
-        Box::pin(self.cluster.handle(request, &*self.schedulers))
+        let responder = Responder {
+            node: &self.node,
+            schedulers: &*self.schedulers,
+        };
+        Box::pin(async move { self.cluster.handle(request, &responder).await })
     }
 }

@@ -13,9 +13,9 @@ use super::changes::{eviction, stream_claims};
 use super::integrity::divergence;
 use super::leadership::handover;
 use super::membership::{commands, former_members};
+use super::peers::application_calls::{Application, CarriedCall};
 use super::peers::disk_faults;
 use super::peers::error::PeerCallError;
-use super::peers::listener::PeerHandler;
 use super::peers::messages::{MemberRequest, NodeRequest, NodeResponse};
 
 /// Sends an encoded request.
@@ -37,7 +37,7 @@ pub(super) async fn send(
 pub(super) async fn handle(
     cluster: &Cluster,
     bytes: &[u8],
-    application: &dyn PeerHandler,
+    application: &dyn Application,
 ) -> Result<Bytes, Refusal> {
     let request = ReceivedRequest::parse(bytes)?;
     former_members::note_request(cluster, request.envelope());
@@ -46,7 +46,14 @@ pub(super) async fn handle(
     let response = match request.envelope() {
         Envelope::AnyNode => handle_node_request(cluster, request.body_for(receiver)?).await,
         Envelope::Member(_) => {
-            handle_member_request(cluster, replica?, request.body_for(receiver)?, application).await
+            let replica = replica?;
+            match request.body_for(receiver) {
+                Err(Refusal::UnreadableBody(_)) => {
+                    let call = CarriedCall::new(&request, replica.identity());
+                    return application.answer(call).await;
+                }
+                own_request => handle_member_request(cluster, replica, own_request?).await,
+            }
         }
         Envelope::Shard { .. } => return Ok(replica?.internal().handle(bytes).await),
     };
@@ -69,7 +76,6 @@ async fn handle_member_request(
     cluster: &Cluster,
     replica: &Replica,
     request: MemberRequest,
-    application: &dyn PeerHandler,
 ) -> NodeResponse {
     match request {
         MemberRequest::Change { shard, command } => {
@@ -98,27 +104,6 @@ async fn handle_member_request(
         MemberRequest::ReleaseStreams { ticket } => {
             stream_claims::release(cluster, ticket).await;
             NodeResponse::Done
-        }
-        MemberRequest::Report(report) => {
-            cluster.node.hits().report_route(report);
-            NodeResponse::Done
-        }
-        MemberRequest::SampledChains(chains) => {
-            cluster.node.add_sampled_chains(chains);
-            NodeResponse::Done
-        }
-        MemberRequest::Carried(call) => NodeResponse::Carried(application.handle(call).await),
-        MemberRequest::RecentQueries(window) => {
-            NodeResponse::RecentQueries(cluster.node.recent_queries(window))
-        }
-        MemberRequest::Traffic(selection) => {
-            NodeResponse::Traffic(cluster.node.traffic().counts(&selection))
-        }
-        MemberRequest::Scrapes { last_id } => {
-            NodeResponse::Scrapes(cluster.node.scrapes().own_after(last_id))
-        }
-        MemberRequest::Hits { models, window_ms } => {
-            NodeResponse::Hits(cluster.node.hits().timelines(&models, window_ms))
         }
     }
 }

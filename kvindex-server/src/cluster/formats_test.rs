@@ -18,19 +18,14 @@ use serde_json::json;
 use super::peers::messages::{self, BootstrapPlan, Handshake};
 use super::*;
 use crate::config::Config;
-use crate::golden::{self, check_messages, shaped_like};
-use crate::hits::{CheckSums, HitCounts, ModelTimeline, RouteReport};
-use crate::node::{
-    AgedScrape, IfDifferent, Metrics, ScrapeOutcome, ScrapeTarget, StreamLimitError, TargetScrape,
-    TrafficCounts, TrafficKey, TrafficSelection, WorkerChange, WorkerOrigin,
-};
+use crate::exchange::{ExchangeReply, ExchangeRequest};
+use crate::golden::{self, check_messages, check_messages_beside, shaped_like};
+use crate::node::{IfDifferent, Metrics, StreamLimitError, WorkerChange, WorkerOrigin};
 use kvindex_core::WorkerId;
 use kvindex_engines::workers::{
     EngineField, RankRouting, RawWorker, TransferFacts, WorkerDefinition,
 };
-use kvindex_proto::v1;
-use kvindex_traffic::{TimeStep, Window};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Returns a definition with all optional fields.
 fn definition() -> WorkerDefinition {
@@ -126,10 +121,6 @@ fn stream() -> StreamId {
         worker: worker(),
         dp_rank: DpRank(1),
     }
-}
-
-fn step() -> TimeStep {
-    TimeStep::at(UNIX_EPOCH + Duration::from_secs(1_000_000))
 }
 
 fn handshake() -> Handshake {
@@ -241,81 +232,13 @@ fn member_requests_version_1() {
             },
         }),
         MemberRequest::Digest { shard, index: 3 },
-        MemberRequest::Report(RouteReport {
-            sample: 9,
-            worker: worker(),
-            dp_rank: DpRank(1),
-            state: v1::RequestState::Ended,
-            is_unverified: true,
-            cached_tokens: Some(16),
-            prompt_tokens: Some(40),
-            has_usage: true,
-            pull_tokens: 8,
-        }),
-        MemberRequest::Hits {
-            models: vec![("T".into(), "M".into())],
-            window_ms: 60_000,
-        },
-        MemberRequest::Carried(Bytes::from_static(b"call")),
         MemberRequest::DiskFault,
         MemberRequest::CanVote(NodeId(2)),
         MemberRequest::Progress(MemberCommand::Remove(NodeId(2))),
         MemberRequest::ClaimStreams(shaped_like(&claim)),
         MemberRequest::ReleaseStreams { ticket: 4 },
-        MemberRequest::Scrapes { last_id: Some(6) },
-        MemberRequest::Traffic(TrafficSelection {
-            tenants: Some(vec!["T".into()]),
-            model: Some("M".into()),
-            window: Window::ending_with(step(), 5),
-        }),
-        MemberRequest::SampledChains(shaped_like(&json!({
-            "tenant": "T",
-            "model": "M",
-            "chains": [{
-                "source": {"Tokens": {
-                    "adapter": "A", "block_size": 16,
-                    "scheme": {"salt": true, "items": "WithOffset", "lookahead": 0},
-                }},
-                "engine_hashes": [1], "local_hashes": [2],
-            }, {
-                "source": "Caller", "engine_hashes": [1], "local_hashes": [],
-            }],
-        }))),
-        MemberRequest::RecentQueries(Window::ending_with(step(), 10)),
     ];
-    check_messages("member-requests-v1.bin", &requests);
-}
-
-fn scrape() -> AgedScrape {
-    let target = ScrapeTarget {
-        tenant: "T".into(),
-        model: "M".into(),
-        address: "a:8000".into(),
-    };
-    AgedScrape {
-        scrape: TargetScrape {
-            cost: Duration::ZERO,
-            id: 6,
-            target,
-            worker: worker(),
-            outcome: ScrapeOutcome::Read(Default::default()),
-        },
-        age: Duration::from_millis(20),
-    }
-}
-
-fn traffic_counts() -> TrafficCounts {
-    let report = v1::RequestReport {
-        result: v1::RequestResult::Served.into(),
-        ttft_ms: Some(30.0),
-        prompt_tokens: Some(40),
-        cached_tokens: Some(16),
-        ..v1::RequestReport::default()
-    };
-    let mut counts = TrafficCounts::default();
-    counts.log.add_request(step(), &report);
-    counts.engines.entry("W".into()).or_default();
-    counts
+    check_messages_beside::<ExchangeRequest, _>("member-requests-v1.bin", &requests);
 }
 
 #[test]
@@ -326,11 +249,6 @@ fn node_responses_version_1() {
         has_yielded: true,
         applied: Some(9),
         streams: [(stream(), shaped_like(&connected))].into(),
-    };
-    let timeline = ModelTimeline {
-        tenant: "T".into(),
-        model: "M".into(),
-        timeline: shaped_like(&BTreeMap::from([(1, HitCounts::default())])),
     };
     let too_many_streams = StreamLimitError::Tenant {
         tenant: "T".into(),
@@ -355,33 +273,13 @@ fn node_responses_version_1() {
             from: NodeId(2),
             digest: Some(5),
         },
-        NodeResponse::Hits(vec![timeline]),
-        NodeResponse::Carried(Bytes::from_static(b"reply")),
         NodeResponse::Progress(messages::CommandProgress::Pending("why".into())),
         NodeResponse::Candidacies([(ShardId(1), candidacy)].into()),
         NodeResponse::DiskFault("why".into()),
         NodeResponse::StreamsClaimed(Ok(4)),
         NodeResponse::StreamsClaimed(Err(too_many_streams)),
-        NodeResponse::Scrapes(vec![scrape()]),
-        NodeResponse::Traffic(vec![(TrafficKey::for_model("T", "M"), traffic_counts())]),
-        NodeResponse::RecentQueries(shaped_like(&json!({
-            "models": [{
-                "key": {"tenant": "T", "model": "M"},
-                "matches": [[1, 2]],
-                "checks": [(1, CheckSums::default())],
-                "last_scheduled_ms": 3,
-            }],
-            "failed": [
-                [{"UnknownModel": {"tenant": "T", "model": "N"}}, {"queries": 5, "since": 1}],
-                [{"Invalid": {"tenant": "T", "call": "match"}}, {"queries": 5, "since": 1}],
-                [{"FilteredOut": {"tenant": "T", "model": "M"}}, {"queries": 5, "since": 1}],
-                [{"OtherBlockSize": {"tenant": "T", "model": "M", "block_size": 16}}, {"queries": 5, "since": 1}],
-                [{"Denied": {"token": "K", "tenant": "T"}}, {"queries": 6, "since": 1}],
-                ["Unauthenticated", {"queries": 7, "since": 1}],
-            ],
-        }))),
     ];
-    check_messages("node-responses-v1.bin", &responses);
+    check_messages_beside::<ExchangeReply, _>("node-responses-v1.bin", &responses);
 }
 
 fn assert_golden(name: &str, bytes: &[u8]) {

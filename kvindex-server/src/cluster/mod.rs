@@ -36,7 +36,7 @@ pub use changes::forwarding::{ClusterError, PushError, WorkerError};
 pub use membership::commands::MemberError;
 pub use membership::former_members::Replaced;
 pub use membership::lost_quorum::{Recovery, RecoveryError, Survivor};
-pub(crate) use peers::application_calls::{CarryError, Leader};
+pub(crate) use peers::application_calls::{Application, CarriedCall, CarryError, Leader};
 pub use peers::link::LinkSettings;
 pub use peers::listener::{PeerHandler, PeerListener, serve_peers};
 pub use peers::transport::GrpcTransport;
@@ -329,10 +329,6 @@ impl Cluster {
                 integrity::divergence::run(Arc::clone(self)).boxed(),
             ),
             (
-                "sampled queries",
-                peers::query_samples::run(Arc::clone(self)).boxed(),
-            ),
-            (
                 "former members",
                 membership::former_members::run(Arc::clone(self)).boxed(),
             ),
@@ -497,7 +493,7 @@ impl Cluster {
 
     /// Handles a message from another node and returns the reply. `application` answers the calls
     /// that the cluster forwards without interpreting them, such as the scheduler's.
-    pub async fn handle(&self, request: Bytes, application: &dyn PeerHandler) -> Bytes {
+    pub(crate) async fn handle(&self, request: Bytes, application: &dyn Application) -> Bytes {
         dispatch::handle(self, &request, application)
             .await
             .unwrap_or_else(|refusal| refusal.to_response())

@@ -162,9 +162,12 @@ impl Transport for RigLink {
 
 struct NoApplication;
 
-impl super::PeerHandler for NoApplication {
-    fn handle(&self, _: Bytes) -> BoxFuture<'_, Bytes> {
-        panic!("these nodes schedule nothing")
+impl super::Application for NoApplication {
+    fn answer<'a>(
+        &'a self,
+        _: super::CarriedCall<'a>,
+    ) -> BoxFuture<'a, Result<Bytes, kvindex_core::internal::replication::Refusal>> {
+        panic!("these nodes have no application")
     }
 }
 

@@ -23,7 +23,7 @@ use super::Engines;
 use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
-use crate::cluster::peers::statistics::fetch_scrapes;
+use crate::exchange::statistics::fetch_scrapes;
 use crate::hits::{EngineCounters, EventProgress};
 use crate::node::{Node, READ_INTERVAL, ScrapeOutcome, ScrapeTarget, TargetScrape, scrape_targets};
 use crate::schedule::{ModelKey, Schedulers};

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::Schedulers;
 use super::messages::{ForwardedCall, ModelKey, SchedulerCall, SchedulerReply};
 use crate::cluster::{CarryError, Leader, PeerHandler};
+use crate::exchange::call_scheduler;
 
 /// Timeout of a forwarded call, excluding the wait of a long poll. This timeout plus that wait
 /// stays below a client's timeout of 500 ms.
@@ -122,10 +123,7 @@ impl Schedulers {
     ) -> Result<SchedulerReply, ForwardError> {
         let answer_time = FORWARD_TIMEOUT.min(wait_limit.unwrap_or(Duration::MAX));
         let timeout = forwarded.call.wait() + answer_time;
-        let reply = self
-            .cluster
-            .carry(node, forwarded.encode(), timeout)
-            .await?;
+        let reply = call_scheduler(&self.cluster, node, forwarded.encode(), timeout).await?;
         Ok(decode_response(&reply)?)
     }
 }

@@ -247,7 +247,7 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
     }
     world.network.join(&running);
     let mut tasks = running.cluster.tasks();
-    tasks.extend(running.services.scheduling_tasks());
+    tasks.extend(running.services.tasks());
     crate::workers::describe_engines(&running.server, &world.plan.engines);
     let spawned = tasks.into_iter().map(|(_, task)| tokio::spawn(task));
     process.add_tasks(spawned.collect());

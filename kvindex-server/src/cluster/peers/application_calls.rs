@@ -1,12 +1,40 @@
 //! Lets the application (code outside the cluster module, such as the scheduler) look up a shard's
-//! leader, and forwards the application's calls to other nodes as opaque bytes.
+//! leader, and carries the application's calls to other nodes without knowing their types.
 
 use bytes::Bytes;
-use kvindex_core::replication::{NodeId, ShardId};
+use futures_util::future::BoxFuture;
+use kvindex_core::internal::replication::{Envelope, ReceivedRequest, Refusal, decode_response};
+use kvindex_core::replication::{NodeId, NodeIdentity, ShardId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-use super::messages::{MemberRequest, NodeResponse};
 use crate::cluster::Cluster;
+
+/// The receiver of the calls that the cluster carries.
+pub(crate) trait Application: Sync {
+    /// Returns the encoded reply to a call.
+    fn answer<'a>(&'a self, call: CarriedCall<'a>) -> BoxFuture<'a, Result<Bytes, Refusal>>;
+}
+
+/// A request of another member that is none of the cluster's own.
+pub(crate) struct CarriedCall<'a> {
+    request: &'a ReceivedRequest<'a>,
+    receiver: NodeIdentity,
+}
+
+impl<'a> CarriedCall<'a> {
+    pub(in crate::cluster) fn new(
+        request: &'a ReceivedRequest<'a>,
+        receiver: NodeIdentity,
+    ) -> Self {
+        Self { request, receiver }
+    }
+
+    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
+        self.request.body_for(Some(self.receiver))
+    }
+}
 
 /// The leader of a shard, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,25 +78,23 @@ impl Cluster {
         nodes.filter(|node| Some(*node) != me).collect()
     }
 
-    /// Passes `call` to the application of another node (see [`Cluster::handle`]), and returns its
-    /// reply.
-    pub(crate) async fn carry(
+    /// Passes `call` to the [`Application`] of another node, and returns its reply.
+    pub(crate) async fn carry<Reply: DeserializeOwned>(
         &self,
         node: NodeId,
-        call: Bytes,
+        call: &impl Serialize,
         timeout: Duration,
-    ) -> Result<Bytes, CarryError> {
+    ) -> Result<Reply, CarryError> {
         let directory = self.directory();
         let known = directory.get(node).ok_or(CarryError::UnknownNode)?;
-        let request = MemberRequest::Carried(call);
-        let reason = match self
-            .call_member(&known.address.peer, request, timeout)
-            .await
-        {
-            Ok(NodeResponse::Carried(reply)) => return Ok(reply),
-            Ok(other) => other.into_reason(),
-            Err(error) => error.to_string(),
-        };
-        Err(CarryError::Unanswered { reason })
+        let replica = self.replica().ok_or(CarryError::UnknownNode)?;
+        let request = Envelope::Member(replica.identity().cluster).encode_request(call);
+        let unanswered = |reason: String| CarryError::Unanswered { reason };
+        let reply = self
+            .transport
+            .call(&known.address.peer, request, timeout)
+            .await;
+        let reply = reply.map_err(|error| unanswered(error.to_string()))?;
+        decode_response(&reply).map_err(|error| unanswered(error.to_string()))
     }
 }

@@ -11,13 +11,8 @@ use kvindex_core::StreamId;
 use kvindex_core::internal::replication::Versions;
 use kvindex_core::internal::{ShardLimit, Version};
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId};
-use kvindex_ingest::internal::SampledChains;
 
-use crate::hits::{ModelTimeline, RouteReport};
-use crate::node::{
-    AgedScrape, RecentQueries, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey,
-    TrafficSelection,
-};
+use crate::node::{StreamClaim, StreamLimitError};
 use crate::state::{KnownNode, MemberCommand};
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version
@@ -67,7 +62,8 @@ pub(crate) enum NodeRequest {
     },
 }
 
-/// Request from one member of a cluster to another.
+/// Request from one member of a cluster to another. A request of any other kind belongs to the
+/// [`Application`](super::application_calls::Application).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum MemberRequest {
@@ -85,16 +81,6 @@ pub(crate) enum MemberRequest {
     Evict(EvictionRequest),
     /// Asks for the receiver's digest of a shard at the checkpoint entry `index`.
     Digest { shard: ShardId, index: u64 },
-    /// Forwards a router's report of where it sent a request, whose query the receiver sampled for
-    /// hit statistics.
-    Report(RouteReport),
-    /// Asks for the receiver's hit statistics of some tenants' models.
-    Hits {
-        models: Vec<(String, String)>,
-        window_ms: u64,
-    },
-    /// Carries an application call, which is opaque to the cluster.
-    Carried(Bytes),
     /// Asks whether the receiver can write to its disk. It replies [`NodeResponse::Done`] if it
     /// can.
     DiskFault,
@@ -107,15 +93,6 @@ pub(crate) enum MemberRequest {
     ClaimStreams(StreamClaim),
     /// Notifies the node that granted a claim that the worker change has finished.
     ReleaseStreams { ticket: u64 },
-    /// Asks for the receiver's scrapes of engine metrics that are newer than the scrape `last_id`.
-    Scrapes { last_id: Option<u64> },
-    /// Asks for the receiver's recent traffic counts.
-    Traffic(TrafficSelection),
-    /// Asks for the queries that the node has received, for the self-check.
-    RecentQueries(kvindex_traffic::Window),
-    /// Forwards the block hashes of a query that the sender sampled for prefix recovery, which
-    /// restores blocks that are missing from the index.
-    SampledChains(SampledChains),
 }
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].
@@ -146,9 +123,6 @@ pub(crate) enum NodeResponse {
         from: NodeId,
         digest: Option<u64>,
     },
-    Hits(Vec<ModelTimeline>),
-    /// The application's reply to a carried call.
-    Carried(Bytes),
     Progress(CommandProgress),
     Candidacies(BTreeMap<ShardId, Candidacy>),
     /// The replying node cannot write to its disk. Contains its id, the cause and the remedy.
@@ -156,9 +130,6 @@ pub(crate) enum NodeResponse {
     /// Reply to `ClaimStreams`: the ticket with which to release the claim, or the limit that it
     /// would exceed.
     StreamsClaimed(Result<u64, StreamLimitError>),
-    Scrapes(Vec<AgedScrape>),
-    Traffic(Vec<(TrafficKey, TrafficCounts)>),
-    RecentQueries(RecentQueries),
 }
 
 impl NodeResponse {

@@ -3,8 +3,8 @@
 //! Start with [`messages`]. The [`transport`] sends them over one [`link`] for each peer, and the
 //! peer's [`listener`] receives them. [`addresses`] resolves the configured peers.
 //!
-//! Four exchanges bypass the logs: [`application_calls`] such as the scheduler's, [`statistics`],
-//! [`query_samples`] for prefix recovery, and [`disk_faults`].
+//! Two exchanges bypass the logs: [`application_calls`] such as the scheduler's, and
+//! [`disk_faults`].
 
 pub(super) mod addresses;
 pub(super) mod application_calls;
@@ -12,9 +12,7 @@ pub(crate) mod disk_faults;
 pub(super) mod error;
 pub(super) mod link;
 pub(super) mod listener;
-pub(super) mod messages;
-pub(super) mod query_samples;
-pub(crate) mod statistics;
+pub(crate) mod messages;
 pub(super) mod transport;
 
 #[cfg(test)]

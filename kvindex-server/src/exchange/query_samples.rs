@@ -11,8 +11,9 @@ use futures_util::future::join_all;
 use futures_util::stream::repeat;
 use kvindex_ingest::internal::SampledChains;
 
-use super::messages::MemberRequest;
+use super::{ExchangeReply, ExchangeRequest};
 use crate::cluster::Cluster;
+use crate::node::Node;
 
 /// Time limit of a call. Lost chains are not sent again, because later queries have the same
 /// prefixes.
@@ -21,20 +22,16 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// `TIMEOUT`, so an unresponsive node does not delay the chains for other nodes.
 const MAX_IN_FLIGHT: usize = 256;
 
-pub(crate) async fn run(cluster: Arc<Cluster>) {
-    let sampled = repeat(()).filter_map(|()| cluster.node.hash_next_sample());
+pub(crate) async fn run(node: Arc<Node>, cluster: Arc<Cluster>) {
+    let sampled = repeat(()).filter_map(|()| node.hash_next_sample());
     sampled
         .for_each_concurrent(MAX_IN_FLIGHT, |chains| send_to_peers(&cluster, chains))
         .await;
 }
 
 async fn send_to_peers(cluster: &Cluster, chains: SampledChains) {
-    let me = cluster.replica().map(|replica| replica.identity().node);
-    let directory = cluster.directory();
-    let peers = directory.nodes().filter(|(node, _)| Some(*node) != me);
-    let calls = peers.map(|(_, known)| {
-        let request = MemberRequest::SampledChains(chains.clone());
-        cluster.call_member(&known.address.peer, request, TIMEOUT)
-    });
+    let request = ExchangeRequest::SampledChains(chains);
+    let peers = cluster.other_nodes().into_iter();
+    let calls = peers.map(|node| cluster.carry::<ExchangeReply>(node, &request, TIMEOUT));
     join_all(calls).await;
 }

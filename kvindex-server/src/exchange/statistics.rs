@@ -7,7 +7,7 @@ use kvindex_core::replication::NodeId;
 use kvindex_traffic::Window;
 use std::time::Duration;
 
-use super::messages::{MemberRequest, NodeResponse};
+use super::{ExchangeReply, ExchangeRequest};
 use crate::cluster::Cluster;
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{AgedScrape, RecentQueries, TrafficCounts, TrafficKey, TrafficSelection};
@@ -19,11 +19,10 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Forwards a route report to another node, without retries.
 pub(crate) async fn forward_report(cluster: &Cluster, node: NodeId, report: RouteReport) {
-    if let Some(known) = cluster.directory().get(node) {
-        let _ = cluster
-            .call_member(&known.address.peer, MemberRequest::Report(report), TIMEOUT)
-            .await;
-    }
+    let request = ExchangeRequest::Report(report);
+    _ = cluster
+        .carry::<ExchangeReply>(node, &request, TIMEOUT)
+        .await;
 }
 
 /// Returns the hit counts of each other node, or its id if it does not respond.
@@ -32,9 +31,9 @@ pub(crate) async fn hits_of_peers(
     models: Vec<(String, String)>,
     window_ms: u64,
 ) -> Vec<Result<Vec<ModelTimeline>, NodeId>> {
-    let request = MemberRequest::Hits { models, window_ms };
+    let request = ExchangeRequest::Hits { models, window_ms };
     ask_peers(cluster, request, |response| match response {
-        NodeResponse::Hits(timelines) => Some(timelines),
+        ExchangeReply::Hits(timelines) => Some(timelines),
         _ => None,
     })
     .await
@@ -45,9 +44,9 @@ pub(crate) async fn traffic_of_peers(
     cluster: &Cluster,
     selection: TrafficSelection,
 ) -> Vec<Result<Vec<(TrafficKey, TrafficCounts)>, NodeId>> {
-    let request = MemberRequest::Traffic(selection);
+    let request = ExchangeRequest::Traffic(selection);
     ask_peers(cluster, request, |response| match response {
-        NodeResponse::Traffic(counts) => Some(counts),
+        ExchangeReply::Traffic(counts) => Some(counts),
         _ => None,
     })
     .await
@@ -58,9 +57,9 @@ pub(crate) async fn queries_of_peers(
     cluster: &Cluster,
     window: Window,
 ) -> Vec<Result<RecentQueries, NodeId>> {
-    let request = MemberRequest::RecentQueries(window);
+    let request = ExchangeRequest::RecentQueries(window);
     let answers = ask_peers(cluster, request, |response| match response {
-        NodeResponse::RecentQueries(queries) => Some(queries),
+        ExchangeReply::RecentQueries(queries) => Some(queries),
         _ => None,
     });
     answers.await
@@ -73,17 +72,10 @@ pub(crate) async fn fetch_scrapes(
     node: NodeId,
     last_id: Option<u64>,
 ) -> Vec<AgedScrape> {
-    let directory = cluster.directory();
-    let Some(known) = directory.get(node) else {
-        return Vec::new();
-    };
-    let request = MemberRequest::Scrapes { last_id };
-    let reply = cluster
-        .call_member(&known.address.peer, request, FETCH_TIMEOUT)
-        .await;
-    let error = match reply {
-        Ok(NodeResponse::Scrapes(scrapes)) => return scrapes,
-        Ok(other) => other.into_reason(),
+    let request = ExchangeRequest::Scrapes { last_id };
+    let error = match cluster.carry(node, &request, FETCH_TIMEOUT).await {
+        Ok(ExchangeReply::Scrapes(scrapes)) => return scrapes,
+        Ok(other) => format!("unexpected response: {other:?}"),
         Err(error) => error.to_string(),
     };
     tracing::debug!(%node, error, "scrapes of engines not fetched; retrying");
@@ -94,22 +86,13 @@ pub(crate) async fn fetch_scrapes(
 /// of the expected variant.
 async fn ask_peers<T>(
     cluster: &Cluster,
-    request: MemberRequest,
-    expected: fn(NodeResponse) -> Option<T>,
+    request: ExchangeRequest,
+    expected: fn(ExchangeReply) -> Option<T>,
 ) -> Vec<Result<T, NodeId>> {
-    let Some(me) = cluster.replica().map(|replica| replica.identity()) else {
-        return Vec::new();
-    };
-    let directory = cluster.directory();
     let request = &request;
-    let calls = directory
-        .nodes()
-        .filter(|(id, _)| *id != me.node)
-        .map(|(id, known)| async move {
-            let response = cluster
-                .call_member(&known.address.peer, request.clone(), TIMEOUT)
-                .await;
-            response.ok().and_then(expected).ok_or(id)
-        });
+    let calls = cluster.other_nodes().into_iter().map(|node| async move {
+        let reply = cluster.carry(node, request, TIMEOUT).await;
+        reply.ok().and_then(expected).ok_or(node)
+    });
     join_all(calls).await
 }
