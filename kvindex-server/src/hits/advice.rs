@@ -46,11 +46,11 @@ const ASK_FOR_USAGE: &str = "Most were reported without a usage. A streamed chat
 const MIN_NEVER_SEEN_SHARE: f64 = 0.5;
 
 /// Warning appended to the headline while the index returns wrong matches.
-pub(crate) const UNRELIABLE: &str =
+pub const UNRELIABLE: &str =
     " The bins and the curve are unreliable while there is an alarm.";
 
 /// Name of the finding about tokens that another worker had cached.
-pub(crate) const ROUTED_PAST: &str = "routed_past";
+pub const ROUTED_PAST: &str = "routed_past";
 /// Evictions are attributed to the cache size only if quadrupling the caches would raise the hit
 /// rate by at least this much.
 const MIN_CACHE_GAIN: f64 = 0.05;
@@ -85,7 +85,7 @@ pub struct HitFinding {
 
 /// Returns the hit rate and its source as a sentence. Scripts look for "hit rate is N %" and "is at
 /// least N %".
-pub(crate) fn headline(counts: &HitCounts) -> String {
+pub fn headline(counts: &HitCounts) -> String {
     let rate = HitRate::from_counts(counts);
     let Some(share) = rate.share.map(percent) else {
         if counts.prompt_tokens() == 0 {
@@ -360,7 +360,7 @@ fn computed_after_eviction(counts: &HitCounts) -> Option<HitFinding> {
 }
 
 /// Returns the sentences that end a summary without a cause, if its hit rate is low.
-pub(crate) fn next_step_without_cause(hit_rate: Option<f64>) -> Option<&'static str> {
+pub fn next_step_without_cause(hit_rate: Option<f64>) -> Option<&'static str> {
     (hit_rate? < LOW_HIT_RATE).then_some(
         " No cause was found in evictions or routing. To see whether clients change their prompts, log some requests, \
          and run `kvindex explain --prompts FILE`.",
@@ -454,7 +454,7 @@ fn needed_cache_factor(counts: &HitCounts) -> Option<f64> {
 
 /// Returns the remedies for caches that are too small, including a recommended host tier size;
 /// `None` if they are large enough. `cached_blocks` has one entry per cache.
-pub(crate) fn remedy_for_small_caches(
+pub fn remedy_for_small_caches(
     counts: &HitCounts,
     cached_blocks: &[usize],
 ) -> Option<String> {
@@ -473,7 +473,7 @@ pub(crate) fn remedy_for_small_caches(
 
 /// Replaces the advice to add cache memory if existing caches are hardly used. `cached_blocks` has
 /// one entry per cache.
-pub(crate) fn with_uneven_caches(
+pub fn with_uneven_caches(
     mut findings: Vec<HitFinding>,
     cached_blocks: &[usize],
 ) -> Vec<HitFinding> {

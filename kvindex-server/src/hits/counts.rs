@@ -110,7 +110,7 @@ impl<K: PartialEq + Clone> TopSums<K> {
         other.0.iter().for_each(|(key, sum)| self.add(key, *sum));
     }
 
-    pub(crate) fn get(&self, key: &K) -> f64 {
+    pub fn get(&self, key: &K) -> f64 {
         self.0
             .iter()
             .find(|(known, _)| known == key)
@@ -118,7 +118,7 @@ impl<K: PartialEq + Clone> TopSums<K> {
     }
 
     /// Returns the sums, largest first.
-    pub(crate) fn sorted(&self) -> &[(K, f64)] {
+    pub fn sorted(&self) -> &[(K, f64)] {
         &self.0
     }
 }
@@ -126,7 +126,7 @@ impl<K: PartialEq + Clone> TopSums<K> {
 /// Sampled requests whose engine's stream delivered no blocks.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct FailedChecks {
-    pub(crate) requests: f64,
+    pub requests: f64,
     pub(super) workers: TopSums<String>,
 }
 
@@ -202,15 +202,15 @@ pub struct HitCounts {
     pub(super) tokens_without_usage: f64,
     /// Tokens of scheduled requests whose end has not been reported. They are in no bin.
     pub(super) running_tokens: f64,
-    pub(crate) requests: RequestGroups,
+    pub requests: RequestGroups,
     /// Tokens that conversation turns failed to reuse from their previous turn, by cause. Counted
     /// for all requests, and separately from the bins.
-    pub(crate) losses: Losses,
+    pub losses: Losses,
     pub(super) curve: CurveSums,
-    pub(crate) samples: f64,
-    pub(crate) prompts: f64,
+    pub samples: f64,
+    pub prompts: f64,
     /// Tokens per block; 0 if no engine has announced a block.
-    pub(crate) block_size: u32,
+    pub block_size: u32,
     /// Sampled queries for which no engine had reported any block yet, although at least one worker
     /// should publish events.
     pub(super) blockless_samples: f64,
@@ -218,18 +218,18 @@ pub struct HitCounts {
     /// Prompts that miss from token 0 on, and whose text was seen with another salt.
     pub(super) resalted_prompts: f64,
     /// Prompt counts by the token position at which the first never-seen block starts.
-    pub(crate) breaks: TopSums<u32>,
+    pub breaks: TopSums<u32>,
     /// The part of `breaks` whose remaining text was seen before, after a different prefix.
-    pub(crate) repeats: TopSums<u32>,
+    pub repeats: TopSums<u32>,
     /// Sampled prompts whose check has a result.
-    pub(crate) checks: f64,
+    pub checks: f64,
     /// Checks that failed because the index lacks the engine's events.
-    pub(crate) stale: FailedChecks,
+    pub stale: FailedChecks,
     /// Tokens that engines computed.
     pub computed: ComputedTokens,
-    pub(crate) engines: TokenSums,
+    pub engines: TokenSums,
     /// The part of the engines' cached tokens that they pulled, according to their own counters.
-    pub(crate) engines_pulled: u64,
+    pub engines_pulled: u64,
 }
 
 /// Returns `part / whole` between 0 and 1; `None` if `whole` is no more than a rounding error.
@@ -293,7 +293,7 @@ impl HitCounts {
     }
 
     /// Returns the bins to show. The pull bins are included only if a pull was planned.
-    pub(crate) fn shown_bins(&self) -> Vec<Bin> {
+    pub fn shown_bins(&self) -> Vec<Bin> {
         let mut bins = Bin::VARIANTS.to_vec();
         if !self.has_planned_pulls() {
             bins.retain(|bin| !bin.is_of_pulls());
@@ -389,7 +389,7 @@ impl Timeline {
     }
 
     /// Returns the length of the periods in a window.
-    pub(crate) fn period_ms(window_ms: u64) -> u64 {
+    pub fn period_ms(window_ms: u64) -> u64 {
         if window_ms <= HOUR_MS {
             MINUTE_MS
         } else {
@@ -422,12 +422,12 @@ impl Timeline {
     }
 
     /// Returns the periods with their start, oldest first.
-    pub(crate) fn periods(&self) -> impl Iterator<Item = (u64, &HitCounts)> {
+    pub fn periods(&self) -> impl Iterator<Item = (u64, &HitCounts)> {
         self.0.iter().map(|(at_ms, counts)| (*at_ms, counts))
     }
 
     /// Returns true if a query, an event or an engine's counter has added to any period.
-    pub(crate) fn has_counts(&self) -> bool {
+    pub fn has_counts(&self) -> bool {
         let nothing = HitCounts::default();
         self.0.values().any(|counts| *counts != nothing)
     }

@@ -25,30 +25,30 @@ const USUAL_BLOCK_SIZE: u32 = 16;
 
 /// The state of an engine's event streams, if the index follows all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EventProgress {
+pub struct EventProgress {
     /// A value that changes with each applied batch.
-    pub(crate) mark: u64,
+    pub mark: u64,
     /// Whether every rank has a stream that is `live` or `partial`, or `pending` and connected.
-    pub(crate) is_followed: bool,
+    pub is_followed: bool,
 }
 
 /// The number of a model's streams that may get prompts, by how far the index can be trusted for
 /// them.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct StreamCounts {
-    pub(crate) all: usize,
-    pub(crate) partial: usize,
+pub struct StreamCounts {
+    pub all: usize,
+    pub partial: usize,
     /// The `partial` streams whose blocks mostly have no known position.
-    pub(crate) unplaced: usize,
+    pub unplaced: usize,
     /// Streams that are `suspect` or not connected, and workers without events.
-    pub(crate) unreliable: usize,
+    pub unreliable: usize,
     /// Whether any has a KV-cache group without full attention.
-    pub(crate) has_hybrid: bool,
+    pub has_hybrid: bool,
 }
 
 /// What an engine's counters say about the blocks that it should have announced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum BlockEvidence {
+pub enum BlockEvidence {
     /// The engine has computed no full block since this node's first scrape.
     NoFullBlock,
     /// The engine has no recent counters.
@@ -66,19 +66,19 @@ pub(super) struct PromptShape {
 
 /// The counters in a scrape of an engine's metrics.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct EngineCounters {
-    pub(crate) prompts: PromptCounters,
+pub struct EngineCounters {
+    pub prompts: PromptCounters,
     /// The requests in the queues of all ranks.
-    pub(crate) waiting: u32,
+    pub waiting: u32,
     /// Counters of the blocks that the engine pulled (fetched) from other engines' caches; all 0 if
     /// it is not configured to pull.
-    pub(crate) pulls: PullCounters,
+    pub pulls: PullCounters,
     /// The engine's streams at the time of the scrape; `None` if one is absent or `suspect`.
-    pub(crate) events: Option<EventProgress>,
+    pub events: Option<EventProgress>,
     /// The block size that the engine reports.
-    pub(crate) block_size: Option<u32>,
+    pub block_size: Option<u32>,
     /// Whether the engine reports that its prefix cache is off. It then announces no blocks.
-    pub(crate) lacks_prefix_cache: bool,
+    pub lacks_prefix_cache: bool,
 }
 
 /// Increase of an engine's counters between two scrapes.
@@ -172,7 +172,7 @@ pub(super) fn step_at(unix_ms: u64) -> TimeStep {
 
 /// Whether a worker is expected to publish events to the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EventSupply {
+pub enum EventSupply {
     Expected,
     /// The engine publishes no events, so its empty match says nothing about its cache.
     Absent,

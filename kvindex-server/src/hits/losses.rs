@@ -28,7 +28,7 @@ const MIN_FINDING_SHARE: f64 = 0.02;
 
 /// A validated report of one request's lost prefix.
 #[derive(Debug, Clone)]
-pub(crate) struct ReportedLoss {
+pub struct ReportedLoss {
     cause: LossCause,
     source: SourceName,
     sum: LossSum,
@@ -37,8 +37,8 @@ pub(crate) struct ReportedLoss {
 /// The field of a report that is not valid, and the rule that it breaks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct InvalidLoss {
-    pub(crate) field: &'static str,
-    pub(crate) rule: String,
+    pub field: &'static str,
+    pub rule: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,7 +130,7 @@ pub(super) fn with_commas(number: u64) -> String {
 
 impl ReportedLoss {
     /// Validates a report, and caps its lost tokens at `max_tokens`.
-    pub(crate) fn new(report: &v1::LostPrefix, max_tokens: u64) -> Result<Self, InvalidLoss> {
+    pub fn new(report: &v1::LostPrefix, max_tokens: u64) -> Result<Self, InvalidLoss> {
         let invalid = |field, rule| InvalidLoss { field, rule };
         let cause =
             LossCause::checked(report.cause).map_err(|rule| invalid("cause", rule.to_string()))?;
@@ -308,7 +308,7 @@ impl CauseSum {
 impl HitCounts {
     /// Returns the losses as far as the node's own evidence supports them. Estimates rest on the
     /// index's matches, so they are omitted if the engines' counters contradict those.
-    pub(crate) fn supported_losses(&self) -> Losses {
+    pub fn supported_losses(&self) -> Losses {
         let mut losses = self.losses.clone();
         if HitRate::from_counts(self).is_disputed {
             losses.remove_estimates();
@@ -357,7 +357,7 @@ impl Losses {
 
     /// Returns the causes, largest first. Skips unknown causes, which come from a later version of
     /// kvindex.
-    pub(crate) fn ranked(&self) -> Vec<v1::CacheLoss> {
+    pub fn ranked(&self) -> Vec<v1::CacheLoss> {
         let mut ranked = Vec::new();
         for (number, sum) in &self.0 {
             if let Ok(cause) = LossCause::try_from(*number) {
@@ -370,7 +370,7 @@ impl Losses {
 
     /// Returns the names of the findings that would repeat one of these losses, with the same
     /// remedy.
-    pub(crate) fn repeated_findings(&self) -> Vec<&'static str> {
+    pub fn repeated_findings(&self) -> Vec<&'static str> {
         let numbers = self.0.keys();
         let causes = numbers.filter_map(|number| LossCause::try_from(*number).ok());
         let finding = |cause: LossCause| match cause {

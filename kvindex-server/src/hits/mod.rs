@@ -36,22 +36,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use advice::{HitFinding, findings, summary};
-pub(crate) use advice::{
+pub use advice::{
     ROUTED_PAST, UNRELIABLE, headline, next_step_without_cause, remedy_for_small_caches,
     with_uneven_caches,
 };
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
-pub(crate) use engines::{BlockEvidence, EngineCounters, EventProgress, EventSupply, StreamCounts};
+pub use engines::{BlockEvidence, EngineCounters, EventProgress, EventSupply, StreamCounts};
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
-pub(crate) use losses::ReportedLoss;
+pub use losses::ReportedLoss;
 pub use matches::FleetMatches;
 pub use model::{ModelHits, QueryContext, RouteReport};
 pub use prefixes::{HotPrefix, HotTenant};
-pub(crate) use rate::{HitRate, RateSource};
-pub(crate) use requests::{CountedEnds, QueryScope, UnmatchedRequest};
-pub(crate) use self_check::{
+pub use rate::{HitRate, RateSource};
+pub use requests::{CountedEnds, QueryScope, UnmatchedRequest};
+pub use self_check::{
     CheckSums, EngineEvidence, FailedQueries, FailureSum, ModelVerdict, QueryFailure,
     RouterEvidence,
 };
@@ -72,7 +72,7 @@ const MAX_HISTORIES: usize = 4 * MAX_HISTORY;
 
 /// The statistics of all models.
 #[derive(Debug, Default)]
-pub(crate) struct HitTracker(RwLock<Tenants>);
+pub struct HitTracker(RwLock<Tenants>);
 
 /// The models of each tenant, by name.
 type Tenants = HashMap<String, HashMap<String, TrackedModel>>;
@@ -94,18 +94,18 @@ impl TrackedModel {
 
 /// The counts of one model on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ModelTimeline {
-    pub(crate) tenant: String,
-    pub(crate) model: String,
-    pub(crate) timeline: Timeline,
+pub struct ModelTimeline {
+    pub tenant: String,
+    pub model: String,
+    pub timeline: Timeline,
 }
 
 impl HitTracker {
-    pub(crate) fn get(&self, tenant: &str, model: &str) -> Option<Arc<ModelHits>> {
+    pub fn get(&self, tenant: &str, model: &str) -> Option<Arc<ModelHits>> {
         Some(Arc::clone(&self.0.read().get(tenant)?.get(model)?.hits))
     }
 
-    pub(crate) fn all(&self, now_ms: u64) -> Vec<Arc<ModelHits>> {
+    pub fn all(&self, now_ms: u64) -> Vec<Arc<ModelHits>> {
         let tenants = self.0.read();
         let models = tenants.values().flat_map(HashMap::values);
         models
@@ -116,7 +116,7 @@ impl HitTracker {
 
     /// Returns the most frequent prefixes of each tenant that `is_visible` accepts, for its models
     /// that have workers.
-    pub(crate) fn hot_prefixes(
+    pub fn hot_prefixes(
         &self,
         is_visible: impl Fn(&str) -> bool,
         now_ms: u64,
@@ -144,7 +144,7 @@ impl HitTracker {
     }
 
     /// Starts tracking a model that has a worker. Must not be called while the index is locked.
-    pub(crate) fn add(&self, tenant: &str, model: &str, now_ms: u64) {
+    pub fn add(&self, tenant: &str, model: &str, now_ms: u64) {
         let mut tenants = self.0.write();
         if let Some(known) = tenants
             .get_mut(tenant)
@@ -190,7 +190,7 @@ impl HitTracker {
     }
 
     /// Records that a model's last worker has left.
-    pub(crate) fn mark_unused(&self, tenant: &str, model: &str, now_ms: u64) {
+    pub fn mark_unused(&self, tenant: &str, model: &str, now_ms: u64) {
         if let Some(known) = self
             .0
             .write()
@@ -203,7 +203,7 @@ impl HitTracker {
     }
 
     /// Returns true if a model is tracked, and has a worker.
-    pub(crate) fn has_workers(&self, tenant: &str, model: &str) -> bool {
+    pub fn has_workers(&self, tenant: &str, model: &str) -> bool {
         let tenants = self.0.read();
         let known = tenants.get(tenant).and_then(|models| models.get(model));
         known.is_some_and(|known| known.unused_since_ms.is_none())

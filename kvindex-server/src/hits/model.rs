@@ -126,8 +126,8 @@ impl RouteReport {
 /// The hit statistics of one tenant's model.
 #[derive(Debug)]
 pub struct ModelHits {
-    pub(crate) tenant: String,
-    pub(crate) model: String,
+    pub tenant: String,
+    pub model: String,
     sampler: QuerySampler,
     /// Copy of the hash threshold below which the history tracks a block, for reading without the
     /// lock.
@@ -351,18 +351,18 @@ impl ModelHits {
     }
 
     /// Adds a worker. Blocks that it stored before `since_ms` do not count as computed.
-    pub(crate) fn add_engine(&self, worker: &WorkerId, since_ms: u64, events: EventSupply) {
+    pub fn add_engine(&self, worker: &WorkerId, since_ms: u64, events: EventSupply) {
         self.state.lock().engines.add(worker, since_ms, events);
     }
 
     /// Removes a worker that has left this model.
-    pub(crate) fn remove_engine(&self, worker: &WorkerId) {
+    pub fn remove_engine(&self, worker: &WorkerId) {
         self.state.lock().engines.remove(worker);
     }
 
     /// Records a scrape of an engine's counters, and returns the increase that counts. The scrapes
     /// of one address must arrive in order.
-    pub(crate) fn read_counters(
+    pub fn read_counters(
         &self,
         worker: &WorkerSpec,
         address: &str,
@@ -389,41 +389,41 @@ impl ModelHits {
 
     /// Records the states of the streams, and returns what this node has seen of the engines, for
     /// the self-check.
-    pub(crate) fn evidence(&self, streams: StreamCounts, now_ms: u64) -> EngineEvidence {
+    pub fn evidence(&self, streams: StreamCounts, now_ms: u64) -> EngineEvidence {
         let engines = &mut self.state.lock().engines;
         engines.record_streams(streams, now_ms);
         engines.evidence(now_ms)
     }
 
     /// Returns whether the engine at an address has had blocks to announce.
-    pub(crate) fn block_evidence(&self, address: &str, now_ms: u64) -> BlockEvidence {
+    pub fn block_evidence(&self, address: &str, now_ms: u64) -> BlockEvidence {
         self.state.lock().engines.block_evidence(address, now_ms)
     }
 
     /// Records a `Schedule` call, which shows that a router is there even if it has no prompt.
-    pub(crate) fn record_schedule_call(&self, now_ms: u64) {
+    pub fn record_schedule_call(&self, now_ms: u64) {
         self.last_scheduled_ms.store(now_ms, Relaxed);
     }
 
     /// Returns the time of the last `Schedule` call; 0 if there was none.
-    pub(crate) fn last_scheduled_ms(&self) -> u64 {
+    pub fn last_scheduled_ms(&self) -> u64 {
         self.last_scheduled_ms.load(Relaxed)
     }
 
     /// Returns the results of the checks within a window.
-    pub(crate) fn check_sums(&self, window: Window) -> Vec<(TimeStep, CheckSums)> {
+    pub fn check_sums(&self, window: Window) -> Vec<(TimeStep, CheckSums)> {
         self.state.lock().checks.sums(window)
     }
 
     /// Returns the number of checks with each result since tracking began.
-    pub(crate) fn check_results(&self) -> impl Iterator<Item = (CheckResult, u64)> {
+    pub fn check_results(&self) -> impl Iterator<Item = (CheckResult, u64)> {
         let counts = self.state.lock().check_results;
         CheckResult::VARIANTS.iter().copied().zip(counts)
     }
 
     /// Counts a request that had no query. Routers report all such requests, so each has weight 1.
     /// A request with an id counts once, even if its report is repeated.
-    pub(crate) fn record_unmatched(
+    pub fn record_unmatched(
         &self,
         request: &UnmatchedRequest,
         request_id: Option<u64>,
@@ -438,12 +438,12 @@ impl ModelHits {
     }
 
     /// Records how many tokens a conversation turn failed to reuse from the previous turn.
-    pub(crate) fn record_loss(&self, loss: &ReportedLoss, now_ms: u64) {
+    pub fn record_loss(&self, loss: &ReportedLoss, now_ms: u64) {
         self.state.lock().timeline.at(now_ms).losses.add(loss);
     }
 
     /// Forgets which blocks a worker holds, because a snapshot has replaced them.
-    pub(crate) fn reset_worker(&self, worker: &WorkerId) {
+    pub fn reset_worker(&self, worker: &WorkerId) {
         self.state.lock().history.remove_worker(worker);
     }
 
@@ -456,7 +456,7 @@ impl ModelHits {
 
     /// Counts a sampled query for the hot prefixes. `held` is the longest prefix of its prompt that
     /// a stream holds.
-    pub(crate) fn record_prefix(
+    pub fn record_prefix(
         &self,
         weight: u64,
         query: &Query<'_>,
@@ -674,7 +674,7 @@ impl ModelHits {
     }
 
     /// Returns the bins and computed tokens since tracking began, for Prometheus counters.
-    pub(crate) fn total(&self) -> HitCounts {
+    pub fn total(&self) -> HitCounts {
         self.state.lock().total.clone()
     }
 }

@@ -26,7 +26,7 @@ const MAX_UNKNOWN_SHARE: f64 = 0.5;
 
 /// Where a hit rate comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RateSource {
+pub enum RateSource {
     /// The `cached_tokens` of responses.
     Responses,
     /// The engines' own counters.
@@ -40,18 +40,18 @@ pub(crate) enum RateSource {
 
 /// The hit rate that the `Hits` call reports.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct HitRate {
+pub struct HitRate {
     /// Hit rate from 0 to 1; `None` if the source has counted nothing.
-    pub(crate) share: Option<f64>,
-    pub(crate) source: RateSource,
+    pub share: Option<f64>,
+    pub source: RateSource,
     /// Whether the engines' counters contradict kvindex's own hit rate. The bins (kvindex's token
     /// counts by cache outcome) then do not explain the rate.
-    pub(crate) is_disputed: bool,
+    pub is_disputed: bool,
 }
 
 impl HitRate {
     /// Selects the most reliable hit rate from `counts`.
-    pub(crate) fn from_counts(counts: &HitCounts) -> Self {
+    pub fn from_counts(counts: &HitCounts) -> Self {
         let (own, theirs) = match (counts.hit_rate(), counts.engines.hit_rate()) {
             (Some(own), Some(theirs)) => (own, theirs),
             (Some(_), None) => return Self::by(own_source(counts), counts),

@@ -16,7 +16,7 @@ const REMEMBERED_ENDS: usize = 4096;
 
 /// How much of a request's prompt was queried.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum QueryScope {
+pub enum QueryScope {
     /// The whole prompt.
     Whole,
     /// Only a prefix, queried by the hashes of an earlier prompt.
@@ -30,7 +30,7 @@ pub(crate) enum QueryScope {
 impl QueryScope {
     /// Returns why less than the whole prompt was queried, as the API names it; empty for the whole
     /// prompt.
-    pub(crate) fn reason(&self) -> &str {
+    pub fn reason(&self) -> &str {
         match self {
             Self::Whole => "",
             Self::KnownPrefix => "known_prefix",
@@ -42,22 +42,22 @@ impl QueryScope {
 
 /// A router's report about a request that had no answered query.
 #[derive(Debug, Clone)]
-pub(crate) struct UnmatchedRequest {
-    pub(crate) reason: String,
-    pub(crate) prompt_tokens: u64,
-    pub(crate) cached_tokens: Option<u64>,
+pub struct UnmatchedRequest {
+    pub reason: String,
+    pub prompt_tokens: u64,
+    pub cached_tokens: Option<u64>,
     /// Whether the response reported any token count.
-    pub(crate) has_usage: bool,
+    pub has_usage: bool,
 }
 
 /// Ids of requests whose end was counted recently. A new id overwrites the one in slot
 /// `id % SLOTS`.
 #[derive(Debug, Default)]
-pub(crate) struct CountedEnds<const SLOTS: usize = REMEMBERED_ENDS>(Vec<u64>);
+pub struct CountedEnds<const SLOTS: usize = REMEMBERED_ENDS>(Vec<u64>);
 
 impl<const SLOTS: usize> CountedEnds<SLOTS> {
     /// Inserts a nonzero request id. Returns false if it was already present.
-    pub(crate) fn insert(&mut self, request_id: u64) -> bool {
+    pub fn insert(&mut self, request_id: u64) -> bool {
         self.0.resize(SLOTS, 0);
         let slot = &mut self.0[request_id as usize % SLOTS];
         std::mem::replace(slot, request_id) != request_id
@@ -67,8 +67,8 @@ impl<const SLOTS: usize> CountedEnds<SLOTS> {
 /// A number of requests, and their prompt tokens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RequestSum {
-    pub(crate) requests: f64,
-    pub(crate) tokens: f64,
+    pub requests: f64,
+    pub tokens: f64,
 }
 
 /// The requests of a period, in a bounded number of groups.
@@ -97,7 +97,7 @@ impl RequestGroups {
 
     /// Returns the groups in the order of `QueryScope`: whole prompts, prefixes, and then unmatched
     /// requests.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueryScope, RequestSum)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&QueryScope, RequestSum)> {
         self.0.iter().map(|(scope, sum)| (scope, *sum))
     }
 

@@ -29,7 +29,7 @@ const UNMATCHABLE: &str = "unmatchable_queries";
 
 /// Why a query cannot match.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum QueryFailure {
+pub enum QueryFailure {
     /// The tenant has no worker of this model. The name is empty if a dialect's query named none.
     UnknownModel { tenant: String, model: String },
     /// The call with this name was refused as invalid or too large (400, 413). `tenant` is its
@@ -57,7 +57,7 @@ pub(crate) enum QueryFailure {
 }
 
 impl QueryFailure {
-    pub(crate) fn unknown_model(tenant: &str, model: &str) -> Self {
+    pub fn unknown_model(tenant: &str, model: &str) -> Self {
         Self::UnknownModel {
             tenant: tenant.to_owned(),
             model: model.chars().take(MAX_NAME_CHARS).collect(),
@@ -65,7 +65,7 @@ impl QueryFailure {
     }
 
     /// Returns the tenant whose readers may see this failure; `None` if it needs all tenants.
-    pub(crate) fn tenant(&self) -> Option<&str> {
+    pub fn tenant(&self) -> Option<&str> {
         match self {
             Self::UnknownModel { tenant, .. }
             | Self::FilteredOut { tenant, .. }
@@ -77,7 +77,7 @@ impl QueryFailure {
 
     /// Returns true if the answered queries of a tenant's model belong to the traffic of which this
     /// failure is a share.
-    pub(crate) fn is_measured_against(&self, tenant: &str, model: &str) -> bool {
+    pub fn is_measured_against(&self, tenant: &str, model: &str) -> bool {
         match self {
             Self::UnknownModel { tenant: own, .. } => own == tenant,
             Self::FilteredOut {
@@ -98,7 +98,7 @@ impl QueryFailure {
 
     /// Returns the finding for so many queries, unless they are few. `answered` counts the queries
     /// that got an answer in the same time, and `known` has the tenant's models.
-    pub(crate) fn finding(
+    pub fn finding(
         &self,
         queries: u64,
         answered: u64,
@@ -195,15 +195,15 @@ impl QueryFailure {
 
 /// The recent queries with one failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FailureSum {
-    pub(crate) queries: u64,
+pub struct FailureSum {
+    pub queries: u64,
     /// The time step of the first of them.
-    pub(crate) since: TimeStep,
+    pub since: TimeStep,
 }
 
 impl FailureSum {
     /// Adds the queries of another node.
-    pub(crate) fn merge(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.queries += other.queries;
         self.since = self.since.min(other.since);
     }
@@ -234,12 +234,12 @@ impl FailureCount {
 
 /// One node's recent failures, grouped by [`QueryFailure::tenant`].
 #[derive(Debug, Default)]
-pub(crate) struct FailedQueries(BTreeMap<Option<String>, Vec<FailureCount>>);
+pub struct FailedQueries(BTreeMap<Option<String>, Vec<FailureCount>>);
 
 impl FailedQueries {
     /// Counts a query. In a full group, it replaces the rarest entry, so that made-up names cannot
     /// hide a frequent one.
-    pub(crate) fn record(&mut self, failure: QueryFailure, now_ms: u64) {
+    pub fn record(&mut self, failure: QueryFailure, now_ms: u64) {
         let tenant = failure.tenant().map(str::to_owned);
         if self.0.len() >= MAX_TENANTS && !self.0.contains_key(&tenant) {
             return;
@@ -261,7 +261,7 @@ impl FailedQueries {
     }
 
     /// Removes the expired entries, and returns the others with their queries of the last minutes.
-    pub(crate) fn recent(&mut self, now_ms: u64) -> Vec<(QueryFailure, FailureSum)> {
+    pub fn recent(&mut self, now_ms: u64) -> Vec<(QueryFailure, FailureSum)> {
         self.0.retain(|_, group| {
             group.retain(|known| now_ms.abs_diff(known.last_ms) <= EXPIRY_MS);
             !group.is_empty()

@@ -22,8 +22,8 @@ use kvindex_traffic::{MAX_MINUTES, StepRing, TimeStep, Window};
 
 use super::HitFinding;
 use super::engines::step_at;
-pub(crate) use failed_queries::{FailedQueries, FailureSum, QueryFailure};
-pub(crate) use prompt_checks::{CheckResult, CheckSums};
+pub use failed_queries::{FailedQueries, FailureSum, QueryFailure};
+pub use prompt_checks::{CheckResult, CheckSums};
 pub(super) use queues::QueueWatch;
 pub(super) use stalls::StallWatch;
 use stopped_queries::SteadyLoad;
@@ -55,7 +55,7 @@ impl EngineWork {
 
 /// What a node has seen of one model's engines.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct EngineEvidence {
+pub struct EngineEvidence {
     pub(super) work: StepRing<EngineWork>,
     /// Whether any engine that computes prompts has token counters.
     pub(super) has_counters: bool,
@@ -81,15 +81,15 @@ impl EngineEvidence {
 
 /// What all nodes have seen of one model's routers.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RouterEvidence {
+pub struct RouterEvidence {
     /// The number of `Match` queries, also in dialects.
-    pub(crate) matches: StepRing<u64>,
-    pub(crate) checks: StepRing<CheckSums>,
+    pub matches: StepRing<u64>,
+    pub checks: StepRing<CheckSums>,
     /// The time of the last `Schedule` call, which may have had no prompt.
-    pub(crate) last_scheduled_ms: u64,
+    pub last_scheduled_ms: u64,
     /// Whether routers may have queried without being counted here: a node did not respond, or most
     /// queries fail.
-    pub(crate) is_incomplete: bool,
+    pub is_incomplete: bool,
 }
 
 impl RouterEvidence {
@@ -103,7 +103,7 @@ impl RouterEvidence {
     }
 
     /// Returns the number of queries in a window from a step on, including `Schedule` calls.
-    pub(crate) fn queries_since(&self, first: TimeStep, window: Window) -> u64 {
+    pub fn queries_since(&self, first: TimeStep, window: Window) -> u64 {
         let steps = window.steps().filter(|step| *step >= first);
         steps.map(|step| self.queries_in(step)).sum()
     }
@@ -115,12 +115,12 @@ impl RouterEvidence {
 
 /// The result of the self-check for one model.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ModelVerdict {
-    pub(crate) findings: Vec<HitFinding>,
+pub struct ModelVerdict {
+    pub findings: Vec<HitFinding>,
     /// Why the queried prompts were not checked, if they were not.
-    pub(crate) not_checked: Option<&'static str>,
+    pub not_checked: Option<&'static str>,
     /// How many of the checked prompts no engine has stored, as sentences, if that is no finding.
-    pub(crate) missing_prompts: Option<String>,
+    pub missing_prompts: Option<String>,
     /// Kept for the next verdict, because the evidence covers only some minutes.
     steady_load: Option<SteadyLoad>,
 }
@@ -134,7 +134,7 @@ impl ModelVerdict {
     }
 
     /// Returns the verdict that follows `self`.
-    pub(crate) fn next(
+    pub fn next(
         &self,
         routers: &RouterEvidence,
         engines: &EngineEvidence,

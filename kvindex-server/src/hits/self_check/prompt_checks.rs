@@ -175,7 +175,7 @@ impl WatchFilter {
 
 /// The sampled queries of one time step, by the results of their checks.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct CheckSums {
+pub struct CheckSums {
     /// Estimated number of `Schedule` calls, whether or not they were checked.
     pub(super) scheduled: f64,
     /// Samples whose check has no result yet.
@@ -190,7 +190,7 @@ pub(crate) struct CheckSums {
 }
 
 impl CheckSums {
-    pub(crate) fn merge(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.scheduled += other.scheduled;
         self.waiting += other.waiting;
         self.stored += other.stored;
