@@ -79,12 +79,10 @@ mod exchange;
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
-pub mod hits;
 pub mod node;
 pub mod pool;
 pub mod preflight;
 mod schedule;
-pub mod state;
 mod ui;
 mod workers;
 

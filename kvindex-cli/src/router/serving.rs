@@ -28,7 +28,7 @@ const DEFAULT_PORT: u16 = 8080;
 /// Log directives that silence routine messages from the embedded node, its client and their
 /// libraries.
 const QUIET_NODE: &str = "openraft=error,kube_runtime=error,kube_client=off,kvindex_server::cluster=warn,\
-    kvindex_server::app=warn,kvindex_ingest::stream=warn,kvindex_client::balancer::resolve=warn";
+    kvindex_server::app=warn,kvindex_state=warn,kvindex_ingest::stream=warn,kvindex_client::balancer::resolve=warn";
 
 #[derive(Debug, Args)]
 pub(super) struct RouterServeArgs {

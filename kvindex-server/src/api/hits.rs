@@ -10,11 +10,11 @@ use super::Api;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::exchange::statistics::hits_of_peers;
-use crate::hits::{
-    self, Bin, HitCounts, HitRate, ModelTimeline, ModelVerdict, QueryContext, QueryFailure,
-    QueryScope, RETENTION_MS, RateSource, Timeline,
-};
 use crate::node::{EngineProblem, TrafficKey};
+use kvindex_hits::{
+    self as hits, Bin, HitCounts, HitRate, ModelTimeline, ModelVerdict, QueryContext, QueryFailure,
+    QueryScope, RETENTION_MS, Timeline,
+};
 
 /// Default time window of the statistics, in minutes. Equals the window of the `Traffic` call, so
 /// that both calls cover the same period.
@@ -329,50 +329,5 @@ fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestG
         reason: scope.reason().into(),
         requests: requests.round() as u64,
         tokens: tokens.round() as u64,
-    }
-}
-
-impl From<hits::HitFinding> for v1::HitFinding {
-    fn from(finding: hits::HitFinding) -> Self {
-        Self {
-            cause: finding.cause.into(),
-            alarm: finding.is_alarm,
-            message: finding.message,
-            remedy: finding.remedy.into(),
-            repeats_loss: false,
-        }
-    }
-}
-
-impl From<RateSource> for v1::HitRateSource {
-    fn from(source: RateSource) -> Self {
-        match source {
-            RateSource::Responses => Self::Responses,
-            RateSource::Engines => Self::Engines,
-            RateSource::Estimate => Self::Estimate,
-            RateSource::LowerBound => Self::LowerBound,
-            RateSource::Unknown => Self::Unknown,
-        }
-    }
-}
-
-impl From<Bin> for v1::TokenFate {
-    fn from(bin: Bin) -> Self {
-        match bin {
-            Bin::Reused => Self::Reused,
-            Bin::Unused => Self::Unused,
-            Bin::AtChosen => Self::AtChosen,
-            Bin::Pulled => Self::Pulled,
-            Bin::PullPlanned => Self::PullPlanned,
-            Bin::PullFailed => Self::PullFailed,
-            Bin::Elsewhere => Self::Elsewhere,
-            Bin::Unreported => Self::Unreported,
-            Bin::Evicted => Self::Evicted,
-            Bin::Cleared => Self::Cleared,
-            Bin::NeverSeen => Self::NeverSeen,
-            Bin::PartialBlock => Self::PartialBlock,
-            Bin::NotQueried => Self::NotQueried,
-            Bin::Unknown => Self::Unknown,
-        }
     }
 }

@@ -23,9 +23,9 @@ use super::error::{ApiError, ApiErrorKind};
 use super::hits::capped;
 use crate::access::Caller;
 use crate::exchange::statistics::forward_report;
-use crate::hits::{ReportedLoss, RouteReport, UnmatchedRequest};
 use crate::node::TrafficKey;
 use crate::schedule::{ModelKey, Report, SchedulerCall, SchedulerReply};
+use kvindex_hits::{ReportedLoss, RouteReport, UnmatchedRequest};
 
 /// Timeout for forwarding each report to the node that sampled its query for the hit statistics. An
 /// unresponsive node must not delay the caller's next reports.

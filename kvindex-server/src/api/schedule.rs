@@ -20,11 +20,11 @@ use super::hits::capped;
 use super::observe::CallName;
 use super::reports::{check_reason, route_report};
 use crate::access::{Caller, Resource, Right};
-use crate::hits::QueryContext;
 use crate::schedule::{
     CandidateError, ClientKey, DecisionPoll, ModelKey, ModelScheduler, SchedulerCall,
     SchedulerReply, SubmittedPrompt, SubmittedRequest,
 };
+use kvindex_hits::QueryContext;
 
 /// Number of workers, those with the best matches in the index, for which a shared KV-cache pool is
 /// asked whether it holds the blocks that follow the worker's match.

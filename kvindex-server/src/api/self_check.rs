@@ -1,5 +1,5 @@
 //! Runs the self-check on the queries of all nodes, for the `Hits` call and for a metric. The rules
-//! are in `hits/self_check/`.
+//! are in `crates/hits/src/self_check/`.
 
 use kvindex_traffic::{MAX_MINUTES, TimeStep, Window};
 use prometheus_client::metrics::family::Family;
@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime};
 use super::Api;
 use crate::access::Caller;
 use crate::exchange::statistics::queries_of_peers;
-use crate::hits::{FailureSum, HitFinding, ModelVerdict, QueryFailure, RouterEvidence};
 use crate::node::TrafficKey;
+use kvindex_hits::{FailureSum, HitFinding, ModelVerdict, QueryFailure, RouterEvidence};
 
 /// Interval between two self-checks.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -30,9 +30,9 @@ mod settings;
 mod state;
 mod streams;
 
-pub use crate::state::HostCommand;
-pub use crate::state::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 pub use changes::forwarding::{ClusterError, PushError, WorkerError};
+pub use kvindex_state::HostCommand;
+pub use kvindex_state::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 pub use membership::commands::MemberError;
 pub use membership::former_members::Replaced;
 pub use membership::lost_quorum::{Recovery, RecoveryError, Survivor};

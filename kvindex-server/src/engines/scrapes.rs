@@ -24,9 +24,9 @@ use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
 use crate::exchange::statistics::fetch_scrapes;
-use crate::hits::{EngineCounters, EventProgress};
 use crate::node::{Node, READ_INTERVAL, ScrapeOutcome, ScrapeTarget, TargetScrape, scrape_targets};
 use crate::schedule::{ModelKey, Schedulers};
+use kvindex_hits::{EngineCounters, EventProgress};
 
 /// The interval doubles up to this value while scrapes are too large or too slow, because each
 /// attempt is costly for the node.

@@ -11,8 +11,8 @@ use strum::VariantNames;
 use super::*;
 use crate::cluster::peers::messages::{MemberRequest, NodeResponse};
 use crate::golden::{check_messages_beside, shaped_like};
-use crate::hits::{CheckSums, HitCounts};
 use crate::node::{ScrapeOutcome, ScrapeTarget, TargetScrape};
+use kvindex_hits::{CheckSums, HitCounts};
 
 fn worker() -> WorkerId {
     WorkerId::new("W").unwrap()

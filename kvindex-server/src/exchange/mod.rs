@@ -17,8 +17,8 @@ use kvindex_ingest::internal::SampledChains;
 use kvindex_traffic::Window;
 
 use crate::cluster::{Application, CarriedCall, CarryError, Cluster, PeerHandler};
-use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{AgedScrape, Node, RecentQueries, TrafficCounts, TrafficKey, TrafficSelection};
+use kvindex_hits::{ModelTimeline, RouteReport};
 
 /// A request to another node. A variant must not have the name of one of the cluster's own member
 /// requests, with which it shares the wire.

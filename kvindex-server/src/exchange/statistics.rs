@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::{ExchangeReply, ExchangeRequest};
 use crate::cluster::Cluster;
-use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{AgedScrape, RecentQueries, TrafficCounts, TrafficKey, TrafficSelection};
+use kvindex_hits::{ModelTimeline, RouteReport};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for fetching another node's scrapes of engine metrics. A later reply would be of little

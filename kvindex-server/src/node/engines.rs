@@ -6,7 +6,7 @@ use kvindex_ingest::Subscription;
 use kvindex_ingest::internal::{with_hash_profile, with_registration};
 use std::time::Duration;
 
-use crate::state::RegisteredWorker;
+use kvindex_state::RegisteredWorker;
 
 /// A node counts as cut off from a shard if its replica was last confirmed to be current longer ago
 /// than this. Long enough for several Raft elections.

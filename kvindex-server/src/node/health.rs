@@ -9,7 +9,7 @@ use kvindex_ingest::internal::{EventSource, NodeConditions};
 use super::engines::is_cut_off;
 use super::trust::StreamHealth;
 use super::{Node, Trust};
-use crate::state::Registry;
+use kvindex_state::Registry;
 
 /// The function inside a [`HealthLookup`].
 pub(super) trait HealthFn: Fn(StreamRef<'_>, &Registry) -> StreamHealth {}

@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 use std::sync::Arc;
 
 use super::{Node, RegisteredWorker};
-use crate::hits::{
+use kvindex_hits::{
     EngineCounters, EventSupply, FleetMatches, HotPrefix, HotTenant, ModelHits, ModelTimeline,
     QueryContext, ReportedLoss, RouteReport, UnmatchedRequest,
 };

@@ -12,7 +12,7 @@ use kvindex_proto::v1;
 
 use super::TrustState;
 use super::trust::{StreamHealth, api_doubts, api_trust_state};
-use crate::state::Registry;
+use kvindex_state::Registry;
 
 /// A stream's match. The default is that of a rank that has published nothing.
 #[derive(Default)]

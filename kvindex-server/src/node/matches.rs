@@ -9,7 +9,7 @@ use kvindex_core::{Query, QueryError, StreamId, WorkerMatch};
 use kvindex_proto::v1;
 
 use super::{Node, TrustState};
-use crate::hits::QueryContext;
+use kvindex_hits::QueryContext;
 
 /// Result of [`Node::hash_prompt`].
 #[derive(Debug)]

@@ -48,13 +48,6 @@ use kvindex_ingest::Subscription;
 use kvindex_ingest::internal::{PrefixRecovery, StreamStatuses};
 
 use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
-use crate::hits::{FailedQueries, HitTracker};
-#[cfg(test)]
-pub(crate) use crate::state::AppliedEntry;
-use crate::state::State;
-pub use crate::state::{
-    ChangeAnswer, IfDifferent, Registered, RegisteredWorker, WorkerChange, WorkerOrigin,
-};
 pub(crate) use awaited::AwaitedWorker;
 use awaited::AwaitedWorkers;
 #[cfg(test)]
@@ -63,8 +56,15 @@ pub(crate) use engines::is_cut_off;
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
 use kvindex_engines::workers::WorkerDefinition;
+use kvindex_hits::{FailedQueries, HitTracker};
 pub(crate) use kvindex_ingest::internal::MAX_DELAY;
 pub use kvindex_ingest::{Trust, TrustState};
+#[cfg(test)]
+pub(crate) use kvindex_state::AppliedEntry;
+use kvindex_state::State;
+pub use kvindex_state::{
+    ChangeAnswer, IfDifferent, Registered, RegisteredWorker, WorkerChange, WorkerOrigin,
+};
 pub(crate) use matches::StreamCondition;
 pub use metrics::Metrics;
 pub(crate) use publish::publish_result;

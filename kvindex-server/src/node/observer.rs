@@ -11,7 +11,7 @@ use kvindex_traffic::TokenSums;
 use super::Node;
 use super::query::TrustedMatches;
 use super::trust::count_states;
-use crate::hits::QueryContext;
+use kvindex_hits::QueryContext;
 
 /// Observes the answer to one query of [`Node::find`].
 pub(super) struct QueryObserver<'a> {

@@ -25,12 +25,12 @@ use super::observer::QueryObserver;
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
 use super::{Node, Trust, TrustState};
-use crate::hits::{BlockEvidence, QueryContext};
-use crate::state::{RegisteredWorker, WorkerOrigin};
 use kvindex_engines::workers::{
     NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
 };
+use kvindex_hits::{BlockEvidence, QueryContext};
 use kvindex_ingest::internal::HashCheck;
+use kvindex_state::{RegisteredWorker, WorkerOrigin};
 
 /// A match with its trust stamp.
 #[derive(Debug, Clone, PartialEq)]

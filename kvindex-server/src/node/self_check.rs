@@ -1,4 +1,4 @@
-//! This node's evidence for the self-check, whose rules are in `hits/self_check/`.
+//! This node's evidence for the self-check, whose rules are in `crates/hits/src/self_check/`.
 
 use kvindex_core::internal::{EngineRole, StreamRef};
 use kvindex_core::query::NoMatch;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::{EngineProblem, Node, TrafficKey, scrape_targets};
-use crate::hits::{
+use kvindex_hits::{
     BlockEvidence, CheckSums, EngineEvidence, EventProgress, FailureSum, ModelHits, QueryFailure,
     StreamCounts,
 };

@@ -11,8 +11,8 @@ use kvindex_core::{Command, Outcome, StreamId, WorkerSpec};
 
 use super::feed::FeedCollector;
 use super::{Node, unix_ms};
-use crate::hits::{BlockChanges, ModelHits};
-use crate::state::{Event, Observer, RegisteredWorker};
+use kvindex_hits::{BlockChanges, ModelHits};
+use kvindex_state::{Event, Observer, RegisteredWorker};
 
 /// The observer of one entry or one piece of a snapshot.
 pub(crate) struct NodeObserver<'a> {

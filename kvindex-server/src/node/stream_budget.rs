@@ -23,7 +23,7 @@ use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::is_within_fair_share;
 
 use super::stream_costs::StreamCost;
-use crate::state::{RegisteredWorker, Registry};
+use kvindex_state::{RegisteredWorker, Registry};
 
 /// The remedy for too few descriptors.
 pub(crate) const RAISE_OPEN_FILES: &str =

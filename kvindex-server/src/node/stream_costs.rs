@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use kvindex_engines::workers::{StreamSource, WorkerDefinition};
 use kvindex_ingest::internal::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
 
-use crate::state::StreamCounts;
+use kvindex_state::StreamCounts;
 
 /// File descriptors of a stream with two sockets: one for live events, and one for requesting a
 /// replay of missed events.

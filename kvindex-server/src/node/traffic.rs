@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::Node;
-use crate::hits::CountedEnds;
+use kvindex_hits::CountedEnds;
 
 /// Maximum number of models that keep their counts after their last worker leaves. The counts are
 /// kept so that an outage does not erase its own errors.

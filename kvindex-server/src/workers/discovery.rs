@@ -23,8 +23,8 @@ use super::gauges::DiscoveryMetrics;
 use super::reconciler::{Changeset, ChangesetResult, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::hits::BlockEvidence;
 use crate::node::{Node, WorkerOrigin};
+use kvindex_hits::BlockEvidence;
 
 /// Time to wait for further changes, so that they are processed together.
 const DEBOUNCE: Duration = Duration::from_millis(50);

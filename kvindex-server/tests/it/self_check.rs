@@ -1,4 +1,4 @@
-//! The self-check on real nodes. Its rules are tested in `hits/self_check/`, and its alerts in
+//! The self-check on real nodes. Its rules are tested in `crates/hits/src/self_check/`, and its alerts in
 //! testing/e2e/test_game_day.py.
 
 use kvindex_emulator::recording::{Publisher, PublisherOptions, Recording, Truth, cases_dir};

@@ -16,7 +16,6 @@ use super::fields::FieldWriter;
 use super::reason_text::reason_text;
 use super::transfer::{stated_transfer, worker_transfer};
 use crate::config::PoolConfig;
-use crate::hits::{HotPrefix, HotTenant};
 use crate::node::{
     EngineProblem, EngineReport, ExplainResult, ExplainedWorker, FeedEvent, FeedKind, FindResult,
     GroupBest, ListedWorker, Trust, TrustedMatch, WorkerOrigin, api_doubt, api_doubts,
@@ -24,6 +23,7 @@ use crate::node::{
 };
 use crate::pool::{PoolAnswer, PoolState};
 use kvindex_engines::workers::WorkerDefinition;
+use kvindex_hits::{HotPrefix, HotTenant};
 
 /// The answer to a `Match` call, with this node's replication lag (`freshness`) and the time taken
 /// to decode the request.

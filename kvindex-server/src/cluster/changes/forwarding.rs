@@ -17,10 +17,10 @@ use crate::node::{
     ChangeAnswer, IfDifferent, PublishError, Published, RegisterError, Registered, WorkerChange,
     WorkerOrigin, publish_result,
 };
-use crate::state::DIRECTORY_SHARD;
-use crate::state::HostCommand;
-use crate::state::{DirectoryAnswer, DirectoryChange};
 use kvindex_engines::workers::WorkerDefinition;
+use kvindex_state::DIRECTORY_SHARD;
+use kvindex_state::HostCommand;
+use kvindex_state::{DirectoryAnswer, DirectoryChange};
 
 /// Delay before the next attempt to reach a leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

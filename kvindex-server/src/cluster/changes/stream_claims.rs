@@ -22,7 +22,7 @@ use super::forwarding::{ClusterError, WorkerError};
 use crate::cluster::Cluster;
 use crate::cluster::peers::messages::{MemberRequest, NodeResponse};
 use crate::node::{ChangeAnswer, RegisterError, StreamClaim, StreamLimitError};
-use crate::state::DIRECTORY_SHARD;
+use kvindex_state::DIRECTORY_SHARD;
 
 /// Time limit for a call to the leader of shard 0.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,8 +13,8 @@ use kvindex_core::internal::replication::Versions;
 use kvindex_core::replication::Role;
 
 use crate::cluster::Cluster;
-use crate::state::DIRECTORY_SHARD;
-use crate::state::DirectoryChange;
+use kvindex_state::DIRECTORY_SHARD;
+use kvindex_state::DirectoryChange;
 
 /// Interval between two checks for a possible upgrade.
 const PERIOD: Duration = Duration::from_secs(1);

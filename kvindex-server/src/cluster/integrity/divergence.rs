@@ -23,8 +23,8 @@ use super::majority::{Digests, Verdict};
 use crate::cluster::Cluster;
 use crate::cluster::peers::messages::{MemberRequest, NodeResponse};
 use crate::node::is_cut_off;
-use crate::state::HostCommand;
-use crate::state::{Checkpoint, Checkpoints};
+use kvindex_state::HostCommand;
+use kvindex_state::{Checkpoint, Checkpoints};
 
 /// Maximum interval between two comparison rounds of a shard.
 const PERIOD: Duration = Duration::from_millis(500);

@@ -21,7 +21,7 @@ use crate::cluster::Cluster;
 use crate::cluster::changes::forwarding::ClusterError;
 use crate::cluster::peers::messages::{CommandProgress, MemberRequest, NodeResponse};
 use crate::cluster::readiness::NotReady;
-use crate::state::{Directory, DirectoryAnswer, DirectoryChange, MemberCommand};
+use kvindex_state::{Directory, DirectoryAnswer, DirectoryChange, MemberCommand};
 
 /// Time after which a command stops waiting for the shards to apply it. It is below the clients'
 /// timeout of 30 s.

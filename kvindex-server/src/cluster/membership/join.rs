@@ -29,9 +29,9 @@ use crate::cluster::readiness::{self, NotReady};
 use crate::cluster::state::identity::NodeRecord;
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
-use crate::state::DIRECTORY_SHARD;
-use crate::state::HostCommand;
-use crate::state::{DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
+use kvindex_state::DIRECTORY_SHARD;
+use kvindex_state::HostCommand;
+use kvindex_state::{DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 
 /// Delay before retrying a step of joining or bootstrapping.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

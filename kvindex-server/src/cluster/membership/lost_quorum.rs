@@ -29,9 +29,9 @@ use crate::cluster::state::storage::{
 };
 use crate::config::Config;
 use crate::node::{Metrics, Node};
-use crate::state::DIRECTORY_SHARD;
-use crate::state::DirectoryChange;
-use crate::state::HostCommand;
+use kvindex_state::DIRECTORY_SHARD;
+use kvindex_state::DirectoryChange;
+use kvindex_state::HostCommand;
 
 /// Reason why no cluster can be recovered from a data directory.
 #[derive(Debug, thiserror::Error)]

@@ -31,8 +31,8 @@ use kvindex_core::replication::{
 
 use crate::cluster::leadership::handover::is_caught_up;
 use crate::cluster::{Cluster, readiness};
-use crate::state::DIRECTORY_SHARD;
-use crate::state::Directory;
+use kvindex_state::DIRECTORY_SHARD;
+use kvindex_state::Directory;
 
 /// Interval at which a leader checks whether a membership step is due.
 const PERIOD: Duration = Duration::from_millis(100);

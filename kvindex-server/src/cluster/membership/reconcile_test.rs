@@ -6,7 +6,7 @@ use kvindex_core::replication::MemberStatus;
 
 use super::*;
 use crate::cluster::rig_test::{Rig, SECOND};
-use crate::state::{DirectoryChange, KnownNode, MemberCommand};
+use kvindex_state::{DirectoryChange, KnownNode, MemberCommand};
 
 const LEADER: NodeId = NodeId(1);
 const NODES: u64 = 5;

@@ -13,7 +13,7 @@ use kvindex_core::internal::{ShardLimit, Version};
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId};
 
 use crate::node::{StreamClaim, StreamLimitError};
-use crate::state::{KnownNode, MemberCommand};
+use kvindex_state::{KnownNode, MemberCommand};
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version
 /// must be able to read it, so its format never changes.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use kvindex_core::internal::replication::{create_folder, replace_file};
 use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity};
 
-use crate::state::KnownNode;
+use kvindex_state::KnownNode;
 
 pub(super) const FILE: &str = "node.json";
 const CHECKSUM_FIELD: &str = "checksum";

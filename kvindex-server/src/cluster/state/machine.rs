@@ -11,7 +11,7 @@ use kvindex_core::replication::ShardId;
 
 use crate::cluster::settings::SnapshotContent;
 use crate::node::Node;
-use crate::state::{Checkpoints, Directory, Machine};
+use kvindex_state::{Checkpoints, Directory, Machine};
 
 /// Wraps the state machine to observe all applied entries. Used by simulations.
 pub trait ApplyObserver: std::fmt::Debug + Send + Sync + 'static {

@@ -20,8 +20,8 @@ use crate::node::{
     FeedKind, FindOptions, IfDifferent, Metrics, PushedBatch, PushedContent, TrustState,
     WorkerChange, WorkerOrigin,
 };
-use crate::state::{AppliedEntry, HostCommand};
 use kvindex_engines::workers::RawWorker;
+use kvindex_state::{AppliedEntry, HostCommand};
 
 const SHARD: ShardId = ShardId(0);
 /// The prompt that both workers hold at first.

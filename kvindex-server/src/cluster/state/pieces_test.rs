@@ -15,7 +15,7 @@ use kvindex_core::internal::replication::{ShardCommand, Versions};
 use super::*;
 use crate::config::Config;
 use crate::node::{IfDifferent, Metrics, PushedBatch, PushedContent, WorkerChange, WorkerOrigin};
-use crate::state::HostCommand;
+use kvindex_state::HostCommand;
 
 const SHARD: ShardId = ShardId(0);
 

@@ -9,7 +9,7 @@ use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, NodeIdentity};
 
 use super::identity::{IdentityError, NodeRecord};
 use super::storage::{DataDirectory, NodeStorage};
-use crate::state::KnownNode;
+use kvindex_state::KnownNode;
 
 fn directory(folder: &TempDir) -> DataDirectory {
     DataDirectory {

@@ -4,7 +4,7 @@
 //!
 //! Each stream has its own task, and the streams of a shard take turns to propose. The stream whose
 //! turn it is also proposes the commands of the waiting streams, so a busy shard writes a few large
-//! entries. Every node applies a committed entry in `state/machine.rs`.
+//! entries. Every node applies a committed entry in `crates/state`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 use kvindex_traffic::Window;
 
 use super::{EngineEvidence, RouterEvidence};
-use crate::hits::engines::step_at;
-use crate::hits::{HitFinding, RETENTION_MS};
+use crate::engines::step_at;
+use crate::{HitFinding, RETENTION_MS};
 
 /// Time without a query or a `Schedule` call for the alarm. It outlasts a queue of a minute.
 const SILENT_MINUTES: u32 = 2;

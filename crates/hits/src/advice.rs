@@ -46,8 +46,7 @@ const ASK_FOR_USAGE: &str = "Most were reported without a usage. A streamed chat
 const MIN_NEVER_SEEN_SHARE: f64 = 0.5;
 
 /// Warning appended to the headline while the index returns wrong matches.
-pub const UNRELIABLE: &str =
-    " The bins and the curve are unreliable while there is an alarm.";
+pub const UNRELIABLE: &str = " The bins and the curve are unreliable while there is an alarm.";
 
 /// Name of the finding about tokens that another worker had cached.
 pub const ROUTED_PAST: &str = "routed_past";
@@ -454,10 +453,7 @@ fn needed_cache_factor(counts: &HitCounts) -> Option<f64> {
 
 /// Returns the remedies for caches that are too small, including a recommended host tier size;
 /// `None` if they are large enough. `cached_blocks` has one entry per cache.
-pub fn remedy_for_small_caches(
-    counts: &HitCounts,
-    cached_blocks: &[usize],
-) -> Option<String> {
+pub fn remedy_for_small_caches(counts: &HitCounts, cached_blocks: &[usize]) -> Option<String> {
     let factor = needed_cache_factor(counts)?;
     let fullest = *cached_blocks.iter().max()? as f64 * f64::from(counts.block_size);
     let tokens = (factor * fullest) as u64;

@@ -36,7 +36,7 @@ pub struct ReportedLoss {
 
 /// The field of a report that is not valid, and the rule that it breaks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct InvalidLoss {
+pub struct InvalidLoss {
     pub field: &'static str,
     pub rule: String,
 }
@@ -75,7 +75,7 @@ struct CauseSum {
 
 /// The losses of a period, keyed by the numeric value of their [`LossCause`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Losses(BTreeMap<i32, CauseSum>);
+pub struct Losses(BTreeMap<i32, CauseSum>);
 
 /// Returns true if the cause is a change of the request, which its client can avoid.
 fn is_change(cause: LossCause) -> bool {

@@ -14,6 +14,9 @@
 //! tokens by cache outcome) are the sum of its nodes' bins. This module reads no clock: `now_ms` is
 //! always the caller's Unix time in milliseconds. Method and limits: docs/reference/hits.md.
 
+// Only the server uses these items, and many are explained at their type.
+#![allow(missing_docs)]
+
 mod advice;
 mod counts;
 mod curve;
@@ -21,6 +24,7 @@ mod engines;
 mod history;
 mod losses;
 mod matches;
+mod messages;
 mod model;
 mod prefixes;
 mod rate;
@@ -40,19 +44,19 @@ pub use advice::{
     ROUTED_PAST, UNRELIABLE, headline, next_step_without_cause, remedy_for_small_caches,
     with_uneven_caches,
 };
-pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
+pub use counts::{Bin, ComputedTokens, HitCounts, Timeline, TopSums};
 pub use curve::CurvePoint;
 pub use engines::{BlockEvidence, EngineCounters, EventProgress, EventSupply, StreamCounts};
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
-pub use losses::ReportedLoss;
+pub use losses::{InvalidLoss, Losses, ReportedLoss};
 pub use matches::FleetMatches;
 pub use model::{ModelHits, QueryContext, RouteReport};
 pub use prefixes::{HotPrefix, HotTenant};
 pub use rate::{HitRate, RateSource};
-pub use requests::{CountedEnds, QueryScope, UnmatchedRequest};
+pub use requests::{CountedEnds, QueryScope, RequestGroups, RequestSum, UnmatchedRequest};
 pub use self_check::{
-    CheckSums, EngineEvidence, FailedQueries, FailureSum, ModelVerdict, QueryFailure,
+    CheckResult, CheckSums, EngineEvidence, FailedQueries, FailureSum, ModelVerdict, QueryFailure,
     RouterEvidence,
 };
 
@@ -116,11 +120,7 @@ impl HitTracker {
 
     /// Returns the most frequent prefixes of each tenant that `is_visible` accepts, for its models
     /// that have workers.
-    pub fn hot_prefixes(
-        &self,
-        is_visible: impl Fn(&str) -> bool,
-        now_ms: u64,
-    ) -> Vec<HotTenant> {
+    pub fn hot_prefixes(&self, is_visible: impl Fn(&str) -> bool, now_ms: u64) -> Vec<HotTenant> {
         let mut used = BTreeMap::<String, Vec<Arc<ModelHits>>>::new();
         for (tenant, models) in self
             .0

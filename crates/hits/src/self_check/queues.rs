@@ -3,13 +3,13 @@
 //! Metrics show only a queue's length. But if 40 requests wait at 09:00, they have all left
 //! the queue once its request counter has risen by 40. Whatever waits then has arrived after 09:00.
 
-use crate::hits::EngineCounters;
+use crate::EngineCounters;
 
 /// A queue that has not been empty since the watch began.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::hits) struct QueueWatch {
+pub(crate) struct QueueWatch {
     /// All requests that arrived before this time have left the queue.
-    pub(in crate::hits) since_ms: u64,
+    pub(crate) since_ms: u64,
     /// The next value of `since_ms`, and the count of requests at which it becomes true.
     next_ms: u64,
     next_requests: Option<u64>,
@@ -17,7 +17,7 @@ pub(in crate::hits) struct QueueWatch {
 
 impl QueueWatch {
     /// Returns the watch after a scrape; `None` if the queue is empty.
-    pub(in crate::hits) fn update(
+    pub(crate) fn update(
         watch: Option<Self>,
         counters: EngineCounters,
         now_ms: u64,

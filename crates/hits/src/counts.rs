@@ -88,7 +88,7 @@ impl Bin {
 
 /// Sums by key. Keeps only the largest ones.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct TopSums<K>(Vec<(K, f64)>);
+pub struct TopSums<K>(Vec<(K, f64)>);
 
 impl<K: PartialEq + Clone> TopSums<K> {
     const MAX_KEYS: usize = 16;
@@ -205,7 +205,7 @@ pub struct HitCounts {
     pub requests: RequestGroups,
     /// Tokens that conversation turns failed to reuse from their previous turn, by cause. Counted
     /// for all requests, and separately from the bins.
-    pub losses: Losses,
+    pub(crate) losses: Losses,
     pub(super) curve: CurveSums,
     pub samples: f64,
     pub prompts: f64,
@@ -224,7 +224,7 @@ pub struct HitCounts {
     /// Sampled prompts whose check has a result.
     pub checks: f64,
     /// Checks that failed because the index lacks the engine's events.
-    pub stale: FailedChecks,
+    pub(crate) stale: FailedChecks,
     /// Tokens that engines computed.
     pub computed: ComputedTokens,
     pub engines: TokenSums,

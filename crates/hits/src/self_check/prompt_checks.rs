@@ -28,9 +28,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering::Relaxed};
 
-use crate::hits::counts::TopSums;
-use crate::hits::engines::step_at;
-use crate::hits::history::name_hash;
+use crate::counts::TopSums;
+use crate::engines::step_at;
+use crate::history::name_hash;
 
 /// Shortest wait for a prompt without a report. It covers a queue of a minute, and the prefill.
 pub(super) const MIN_WAIT_MS: u64 = 75_000;
@@ -48,19 +48,19 @@ const FILTER_BITS: u32 = 14;
 
 /// How engines hash and store the blocks of a prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::hits) struct Hashing {
-    pub(in crate::hits) block_size: u32,
-    pub(in crate::hits) scheme: HashScheme,
+pub(crate) struct Hashing {
+    pub(crate) block_size: u32,
+    pub(crate) scheme: HashScheme,
     /// Blocks that an engine stores at once. Above 1 in some hybrid models.
-    pub(in crate::hits) group_blocks: u32,
+    pub(crate) group_blocks: u32,
 }
 
 /// The keys of a prompt's watched blocks; see [`block_key`].
-pub(in crate::hits) type WatchedKeys = SmallVec<[u64; 3]>;
+pub(crate) type WatchedKeys = SmallVec<[u64; 3]>;
 
 /// What a query leaves to be checked.
 #[derive(Debug)]
-pub(in crate::hits) enum PromptProof {
+pub(crate) enum PromptProof {
     /// The query has matched at least half of the prompt, and the rest is too short to watch.
     Matched,
     /// The prompt is proven once an engine stores one of these blocks.
@@ -71,11 +71,7 @@ pub(in crate::hits) enum PromptProof {
 
 impl PromptProof {
     /// Chooses the blocks to watch. `matched_tokens` is the longest match. O(tokens × hashings).
-    pub(in crate::hits) fn new(
-        query: &Query<'_>,
-        matched_tokens: usize,
-        hashings: &[Hashing],
-    ) -> Self {
+    pub(crate) fn new(query: &Query<'_>, matched_tokens: usize, hashings: &[Hashing]) -> Self {
         let mut keys = WatchedKeys::new();
         let mut has_short_rest = false;
         let fits = |hashing: &&Hashing| {
@@ -117,18 +113,18 @@ impl PromptProof {
 /// Returns the key of a block by its sequence hash and the hash of its adapter's name. The key of a
 /// block that was queried by its engine hash is that hash.
 #[inline]
-pub(in crate::hits) fn block_key(sequence_hash: u64, lora: u64) -> u64 {
+pub(crate) fn block_key(sequence_hash: u64, lora: u64) -> u64 {
     sequence_hash ^ lora
 }
 
 /// A counting filter of the watched keys. The index's writers test each stored block against it
 /// without a lock, and pass on only the few that may be watched.
 #[derive(Debug)]
-pub(in crate::hits) struct WatchFilter {
+pub(crate) struct WatchFilter {
     counts: Box<[AtomicU16]>,
     keys: AtomicUsize,
     /// Whether any query has had engine hashes. Until then, writers need not test those.
-    pub(in crate::hits) has_engine_hashes: AtomicBool,
+    pub(crate) has_engine_hashes: AtomicBool,
 }
 
 impl Default for WatchFilter {
@@ -144,10 +140,7 @@ impl Default for WatchFilter {
 impl WatchFilter {
     /// Returns those of `keys` that may be watched.
     #[inline]
-    pub(in crate::hits) fn select(
-        &self,
-        keys: impl Iterator<Item = u64>,
-    ) -> impl Iterator<Item = u64> {
+    pub(crate) fn select(&self, keys: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
         let tested = if self.keys.load(Relaxed) == 0 {
             0
         } else {
@@ -179,12 +172,12 @@ pub struct CheckSums {
     /// Estimated number of `Schedule` calls, whether or not they were checked.
     pub(super) scheduled: f64,
     /// Samples whose check has no result yet.
-    pub(in crate::hits) waiting: u32,
+    pub(crate) waiting: u32,
     pub(super) stored: u32,
     /// Samples that were not stored, although a report says that an engine served them.
     pub(super) mismatched: u32,
     /// Other samples that were not stored. Their requests may never have reached an engine.
-    pub(in crate::hits) missing: u32,
+    pub(crate) missing: u32,
     /// The samples that were not stored, by the length of their longest match.
     pub(super) positions: TopSums<u32>,
 }
@@ -203,7 +196,7 @@ impl CheckSums {
 /// The result of one check. The names are the labels of `kvindex_prompt_checks_total`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
-pub(crate) enum CheckResult {
+pub enum CheckResult {
     #[strum(serialize = "ok")]
     Stored,
     /// The engine that served the prompt stored other blocks.
@@ -216,17 +209,17 @@ pub(crate) enum CheckResult {
 
 /// A sampled query.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::hits) struct CheckedQuery {
-    pub(in crate::hits) at_ms: u64,
+pub(crate) struct CheckedQuery {
+    pub(crate) at_ms: u64,
     /// The number of queries that the sample stands for.
-    pub(in crate::hits) queries: f64,
-    pub(in crate::hits) matched_tokens: u32,
-    pub(in crate::hits) is_scheduled: bool,
+    pub(crate) queries: f64,
+    pub(crate) matched_tokens: u32,
+    pub(crate) is_scheduled: bool,
 }
 
 /// What a router has reported about a sampled query.
 #[derive(Debug, Clone)]
-pub(in crate::hits) enum RouteProgress {
+pub(crate) enum RouteProgress {
     Unreported,
     /// An engine has got the request, but may not have computed its prompt.
     Sent,
@@ -248,8 +241,8 @@ struct PromptCheck {
 
 /// The open checks of one model on this node, and the sums of the recent ones.
 #[derive(Debug, Default)]
-pub(in crate::hits) struct PromptChecks {
-    pub(in crate::hits) filter: Arc<WatchFilter>,
+pub(crate) struct PromptChecks {
+    pub(crate) filter: Arc<WatchFilter>,
     /// The ways of hashing that engines use, each with the time of its last store; latest last.
     hashings: Vec<(Hashing, u64)>,
     /// The open checks by their sample's number, and so by age.
@@ -263,12 +256,12 @@ pub(in crate::hits) struct PromptChecks {
 }
 
 impl PromptChecks {
-    pub(in crate::hits) fn hashings(&self) -> SmallVec<[Hashing; MAX_HASHINGS]> {
+    pub(crate) fn hashings(&self) -> SmallVec<[Hashing; MAX_HASHINGS]> {
         self.hashings.iter().map(|(hashing, _)| *hashing).collect()
     }
 
     /// Records that an engine has stored blocks on its device.
-    pub(in crate::hits) fn add_hashing(&mut self, mut new: Hashing, now_ms: u64) {
+    pub(crate) fn add_hashing(&mut self, mut new: Hashing, now_ms: u64) {
         self.hashings.retain(|(known, at_ms)| {
             let is_same = (known.block_size, known.scheme) == (new.block_size, new.scheme);
             if is_same {
@@ -283,7 +276,7 @@ impl PromptChecks {
     }
 
     /// Adds the sample with this number. It is not checked if `max_open` checks are waiting.
-    pub(in crate::hits) fn add(
+    pub(crate) fn add(
         &mut self,
         number: u64,
         query: CheckedQuery,
@@ -324,19 +317,19 @@ impl PromptChecks {
     }
 
     /// Records a report about a sample.
-    pub(in crate::hits) fn narrow(&mut self, number: u64, route: RouteProgress) {
+    pub(crate) fn narrow(&mut self, number: u64, route: RouteProgress) {
         if let Some(check) = self.open.get_mut(&number) {
             check.route = route;
         }
     }
 
     /// Ends a check. Unless it has a result already, it gets none.
-    pub(in crate::hits) fn close(&mut self, number: u64) {
+    pub(crate) fn close(&mut self, number: u64) {
         self.take(number);
     }
 
     /// Ends the check of a request that no engine has served, also if it counts as missing already.
-    pub(in crate::hits) fn withdraw(&mut self, number: u64) {
+    pub(crate) fn withdraw(&mut self, number: u64) {
         if let Some(check) = self.take(number).filter(|check| check.is_missing) {
             let sums = self.sums.at(step_at(check.query.at_ms));
             sums.missing = sums.missing.saturating_sub(1);
@@ -363,12 +356,7 @@ impl PromptChecks {
 
     /// Ends the checks that a stored block proves. Calls `on_result` with the query's time for each
     /// that had no result.
-    pub(in crate::hits) fn record_store(
-        &mut self,
-        key: u64,
-        now_ms: u64,
-        mut on_result: impl FnMut(u64),
-    ) {
+    pub(crate) fn record_store(&mut self, key: u64, now_ms: u64, mut on_result: impl FnMut(u64)) {
         for number in self.watched.remove(&key).unwrap_or_default() {
             let Some(PromptCheck {
                 query, is_missing, ..
@@ -402,7 +390,7 @@ impl PromptChecks {
     /// Ends the wait of the checks that are due. `judge` returns the result for a prompt that no
     /// engine has stored; `None` if that proves nothing. A prompt that was queried after
     /// `queued_since_ms` may wait in an engine's queue, so it is not missing. O(open checks).
-    pub(in crate::hits) fn expire(
+    pub(crate) fn expire(
         &mut self,
         now_ms: u64,
         queued_since_ms: Option<u64>,
@@ -451,7 +439,7 @@ impl PromptChecks {
     }
 
     /// Returns the sums of the steps within a window.
-    pub(in crate::hits) fn sums(&self, window: Window) -> Vec<(TimeStep, CheckSums)> {
+    pub(crate) fn sums(&self, window: Window) -> Vec<(TimeStep, CheckSums)> {
         let steps = self.sums.within(window);
         steps.map(|(step, sums)| (step, sums.clone())).collect()
     }

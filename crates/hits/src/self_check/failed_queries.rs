@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 use super::some_names;
-use crate::hits::HitFinding;
-use crate::hits::engines::step_at;
+use crate::HitFinding;
+use crate::engines::step_at;
 
 /// An entry expires this long after its last query.
 const EXPIRY_MS: u64 = 60_000;
@@ -98,12 +98,7 @@ impl QueryFailure {
 
     /// Returns the finding for so many queries, unless they are few. `answered` counts the queries
     /// that got an answer in the same time, and `known` has the tenant's models.
-    pub fn finding(
-        &self,
-        queries: u64,
-        answered: u64,
-        known: &[String],
-    ) -> Option<HitFinding> {
+    pub fn finding(&self, queries: u64, answered: u64, known: &[String]) -> Option<HitFinding> {
         // Routers often start before their engines, or reach a node that is still loading.
         let has_arrived = matches!(self, Self::UnknownModel { model, .. }
             if known.contains(model) || (model.is_empty() && known.len() == 1));

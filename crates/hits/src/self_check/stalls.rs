@@ -3,7 +3,7 @@
 use kvindex_core::WorkerId;
 
 use super::some_names;
-use crate::hits::HitFinding;
+use crate::HitFinding;
 
 /// Blocks that a request may compute without storing one: its last partial block, and the last
 /// cached block, which speculative decoding computes again.
@@ -16,7 +16,7 @@ const MIN_DURATION_MS: u64 = 30_000;
 
 /// The evidence against one engine since its last event.
 #[derive(Debug, Default)]
-pub(in crate::hits) struct StallWatch {
+pub(crate) struct StallWatch {
     scrapes: u32,
     first_ms: u64,
     last_ms: u64,
@@ -24,7 +24,7 @@ pub(in crate::hits) struct StallWatch {
 
 impl StallWatch {
     /// Records a scrape without new events, in which `requests` have computed `blocks`.
-    pub(in crate::hits) fn record(&mut self, blocks: f64, requests: f64, now_ms: u64) {
+    pub(crate) fn record(&mut self, blocks: f64, requests: f64, now_ms: u64) {
         if blocks <= UNANNOUNCED_BLOCKS * requests.max(1.0) {
             return;
         }
@@ -35,7 +35,7 @@ impl StallWatch {
         self.scrapes = self.scrapes.saturating_add(1);
     }
 
-    pub(in crate::hits) fn is_stalled(&self) -> bool {
+    pub(crate) fn is_stalled(&self) -> bool {
         self.scrapes >= MIN_SCRAPES && self.last_ms >= self.first_ms + MIN_DURATION_MS
     }
 }

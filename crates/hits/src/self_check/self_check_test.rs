@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 
 use super::prompt_checks::Hashing;
 use super::*;
-use crate::hits::engines::KnownEngines;
-use crate::hits::{
+use crate::engines::KnownEngines;
+use crate::{
     EngineCounters, EventProgress, EventSupply, FleetMatches, ModelHits, QueryContext, RouteReport,
     StreamCounts,
 };

@@ -66,14 +66,14 @@ impl<const SLOTS: usize> CountedEnds<SLOTS> {
 
 /// A number of requests, and their prompt tokens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct RequestSum {
+pub struct RequestSum {
     pub requests: f64,
     pub tokens: f64,
 }
 
 /// The requests of a period, in a bounded number of groups.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct RequestGroups(BTreeMap<QueryScope, RequestSum>);
+pub struct RequestGroups(BTreeMap<QueryScope, RequestSum>);
 
 impl RequestGroups {
     pub(super) fn add(&mut self, mut scope: QueryScope, requests: f64, tokens: f64) {

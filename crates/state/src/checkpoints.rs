@@ -39,7 +39,7 @@ impl Checkpoints {
     }
 
     /// Forgets all checkpoints, because the state that they describe was replaced.
-    pub(crate) fn forget(&mut self) {
+    pub fn forget(&mut self) {
         self.recent.clear();
     }
 

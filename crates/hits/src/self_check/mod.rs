@@ -134,12 +134,7 @@ impl ModelVerdict {
     }
 
     /// Returns the verdict that follows `self`.
-    pub fn next(
-        &self,
-        routers: &RouterEvidence,
-        engines: &EngineEvidence,
-        now_ms: u64,
-    ) -> Self {
+    pub fn next(&self, routers: &RouterEvidence, engines: &EngineEvidence, now_ms: u64) -> Self {
         let window = Window::ending_with(step_at(now_ms), MAX_MINUTES);
         let mut verdict = if !routers.has_calls(window) {
             Self::not_checked("No router has queried this model in the last 10 minutes.")
