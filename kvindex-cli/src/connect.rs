@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::failure::{self, Failure};
+use crate::wrong_server::Diagnosis;
 use crate::{units, wrong_server};
 
 /// Default address of `kvindex serve`.
@@ -109,9 +110,16 @@ impl ServerArgs {
         let Some(symptom) = error.downcast_ref().and_then(Failure::symptom) else {
             return error;
         };
-        wrong_server::describe(self.address(), self.default_scheme(), symptom, self.timeout)
-            .await
-            .map_or(error, |message| Failure::WrongServer(message).into())
+        let found =
+            wrong_server::describe(self.address(), self.default_scheme(), symptom, self.timeout);
+        match (found.await, error.downcast_ref()) {
+            (Diagnosis::WrongServer(message), _) => Failure::WrongServer(message).into(),
+            // Leave out the question whether a node is running.
+            (Diagnosis::MayBeNode, Some(Failure::Unreachable { reason, .. })) => {
+                Failure::WrongServer(reason.clone()).into()
+            }
+            (Diagnosis::MayBeNode | Diagnosis::Silent, _) => error,
+        }
     }
 }
 

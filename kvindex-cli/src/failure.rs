@@ -49,10 +49,6 @@ impl fmt::Display for Failure {
             | Self::NotTokenized { message, .. }
             | Self::NoApiServer(message)
             | Self::NoMatch(message) => f.write_str(message),
-            // A node that presents or rejects a certificate is running.
-            Self::Unreachable { reason, .. } if reason.contains("certificate") => {
-                f.write_str(reason)
-            }
             Self::Unreachable { server, reason } => {
                 write!(
                     f,

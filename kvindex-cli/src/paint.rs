@@ -1,8 +1,8 @@
 //! Width and colours of the terminal.
 
-use std::io::IsTerminal;
-
-use rustix::termios::tcgetwinsize;
+use anstream::{AutoStream, ColorChoice};
+use clap::builder::styling::{AnsiColor, Style};
+use terminal_size::terminal_size_of;
 
 /// Fallback for an unknown terminal width.
 const DEFAULT_WIDTH: u16 = 80;
@@ -34,14 +34,9 @@ pub(crate) struct OutputStyle {
 impl OutputStyle {
     /// Detects the width and colour support of standard output.
     pub(crate) fn for_stdout() -> Self {
-        let is_terminal = std::io::stdout().is_terminal();
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let colours = is_terminal
-            && set("NO_COLOR").is_none()
-            && set("TERM").is_none_or(|term| term != "dumb");
         Self {
             width: usize::from(stdout_width().clamp(*WIDTH_RANGE.start(), *WIDTH_RANGE.end())),
-            colours,
+            colours: AutoStream::choice(&std::io::stdout()) != ColorChoice::Never,
         }
     }
 
@@ -50,25 +45,22 @@ impl OutputStyle {
         if !self.colours || text.is_empty() {
             return text.to_owned();
         }
-        let code = match colour {
-            Colour::Green => "32",
-            Colour::Yellow => "33",
-            Colour::Red => "31",
-            Colour::Blue => "34",
-            Colour::Magenta => "35",
-            Colour::Dim => "2",
-            Colour::Bold => "1",
+        let style = match colour {
+            Colour::Green => AnsiColor::Green.on_default(),
+            Colour::Yellow => AnsiColor::Yellow.on_default(),
+            Colour::Red => AnsiColor::Red.on_default(),
+            Colour::Blue => AnsiColor::Blue.on_default(),
+            Colour::Magenta => AnsiColor::Magenta.on_default(),
+            Colour::Dim => Style::new().dimmed(),
+            Colour::Bold => Style::new().bold(),
         };
-        format!("\x1b[{code}m{text}\x1b[0m")
+        format!("{style}{text}{style:#}")
     }
 }
 
 /// Returns the terminal's width, or the value of `COLUMNS` for a pipe.
 fn stdout_width() -> u16 {
-    let from_terminal = tcgetwinsize(std::io::stdout()).ok().map(|size| size.ws_col);
+    let from_terminal = terminal_size_of(std::io::stdout()).map(|(width, _)| width.0);
     let from_env = || std::env::var("COLUMNS").ok()?.parse().ok();
-    from_terminal
-        .filter(|columns| *columns > 0)
-        .or_else(from_env)
-        .unwrap_or(DEFAULT_WIDTH)
+    from_terminal.or_else(from_env).unwrap_or(DEFAULT_WIDTH)
 }

@@ -276,7 +276,7 @@ impl PromptArgs {
         }
     }
 
-    async fn only_model(&self, client: &Client, server: &str) -> anyhow::Result<String> {
+    async fn models(&self, client: &Client, server: &str) -> anyhow::Result<BTreeSet<String>> {
         let request = v1::ListWorkersRequest {
             model: None,
             tenant: Some(self.tenant.clone().unwrap_or_default()),
@@ -286,11 +286,15 @@ impl PromptArgs {
             .list_workers(request)
             .await
             .map_err(|error| failure::from_call(server, error))?;
-        let models: BTreeSet<String> = listed
+        Ok(listed
             .workers
             .into_iter()
             .map(|worker| worker.model)
-            .collect();
+            .collect())
+    }
+
+    async fn only_model(&self, client: &Client, server: &str) -> anyhow::Result<String> {
+        let models = self.models(client, server).await?;
         match models.into_iter().collect::<Vec<_>>().as_slice() {
             [] => Err(Failure::NoMatch("no workers are registered for this tenant".into()).into()),
             [only] => Ok(only.clone()),
@@ -464,18 +468,25 @@ impl PromptConverter<'_> {
     }
 
     async fn call(&self, request: v1::TokenizeRequest) -> anyhow::Result<v1::TokenizeResponse> {
-        let response = self.client.tokenize(request).await;
+        let mut response = self.client.tokenize(request).await;
+        // The API promises that a message begins with its field.
+        if let Err(CallError::Refused { message, .. }) = &mut response
+            && message.starts_with("model: ")
+            && !self.args.models(self.client, self.server).await?.is_empty()
+        {
+            message.push_str("; choose one with --model");
+        }
         response.map_err(|error| match error {
             CallError::Refused {
                 code: Code::NotFound,
                 message,
                 ..
-            } => Failure::NoMatch(with_model_remedy(message)).into(),
+            } => Failure::NoMatch(message).into(),
             CallError::Refused {
                 code: Code::InvalidArgument,
                 message,
                 ..
-            } => failure::usage(with_model_remedy(message)),
+            } => failure::usage(message),
             CallError::Refused {
                 code: Code::FailedPrecondition,
                 message,
@@ -509,15 +520,6 @@ impl PromptConverter<'_> {
             },
             estimate: Some(response.estimate).filter(|reason| !reason.is_empty()),
         })
-    }
-}
-
-/// Adds the flag that chooses a model to an error of the node that lists its models.
-fn with_model_remedy(message: String) -> String {
-    if message.starts_with("model: ") && message.contains("known models") {
-        format!("{message}; choose one with --model")
-    } else {
-        message
     }
 }
 

@@ -6,7 +6,8 @@
 
 use http::{Response, StatusCode};
 use kvindex_client::internal::{Scheme, server_url};
-use kvindex_net::{HttpClient, HttpClientOptions, HttpError, ServerTrust};
+use kvindex_gateway::UNKNOWN_ROUTE;
+use kvindex_net::{HttpClient, HttpClientOptions, HttpError, Remote, ServerTrust};
 use std::time::Duration;
 use tonic::Code;
 
@@ -15,11 +16,8 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A route that every node serves. No model is named `-`, so the response is short.
 const NODE_PATH: &str = "/v1/workers?model=-";
-/// Substrings that identify a node's response to [`NODE_PATH`]: a worker list, an API error, or the
-/// notice that the port requires TLS.
-const NODE_TEXTS: [&str; 3] = [r#""list_version""#, r#""field":"#, "this port requires TLS"];
-/// Substring that identifies a router's response to a route that it does not forward.
-const ROUTER_TEXT: &str = "the router forwards only";
+/// Fields that identify a node's response to [`NODE_PATH`]: a worker list, or an API error.
+const NODE_FIELDS: [&str; 2] = [r#""list_version""#, r#""field":"#];
 
 /// How the call to a node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +54,8 @@ enum Listener {
     /// A node behind a proxy that requires TLS. A node's own TLS port reports that requirement
     /// itself.
     NodeBehindTls,
+    /// The TLS port of a node or a router, which was called without TLS.
+    RequiresTls,
     Router,
     /// The admin port of a router or of a gateway's endpoint picker, or a node's separate port for
     /// metrics.
@@ -71,20 +71,30 @@ enum Listener {
     OtherTcp,
 }
 
-/// Returns a message that says what kind of server listens at the comma-separated `addresses`, and
-/// the remedy. Returns `None` if any address may belong to a node, or if the probes add nothing to
-/// the failed gRPC call's own error. `timeout` applies to each probe request.
+/// What the probes have found at the addresses of a failed call.
+pub(crate) enum Diagnosis {
+    /// No server has answered.
+    Silent,
+    /// A server has answered that may be a node, so the failed call's own error says the most.
+    MayBeNode,
+    /// Another kind of server has answered. Contains its description and the remedy.
+    WrongServer(String),
+}
+
+/// Identifies the servers at the comma-separated `addresses`. `timeout` applies to each probe.
 pub(crate) async fn describe(
     addresses: &str,
     scheme: Scheme,
     symptom: Symptom,
     timeout: Duration,
-) -> Option<String> {
+) -> Diagnosis {
     let probe = Probe::new(timeout);
     let mut first_message = None;
     for address in addresses.split(',') {
-        let url = server_url(address.trim(), scheme).ok()?;
-        let (url_scheme, authority) = url.split_once("://")?;
+        let url = server_url(address.trim(), scheme).unwrap_or_default();
+        let Some((url_scheme, authority)) = url.split_once("://") else {
+            return Diagnosis::Silent;
+        };
         let Some(listener) = probe.identify(authority).await else {
             continue;
         };
@@ -101,18 +111,21 @@ pub(crate) async fn describe(
                 | Listener::NodeBehindTls
         );
         if may_be_proxy && url_scheme == "https" && symptom == Symptom::NoAnswer {
-            return None;
+            return Diagnosis::MayBeNode;
         }
-        first_message.get_or_insert(message(listener, authority, symptom)?);
+        let Some(message) = message(listener, authority, symptom) else {
+            return Diagnosis::MayBeNode;
+        };
+        first_message.get_or_insert(message);
     }
-    first_message
+    first_message.map_or(Diagnosis::Silent, Diagnosis::WrongServer)
 }
 
 /// Describes the listener and the remedy. Returns `None` for a node that the call should have
 /// reached.
 fn message(listener: Listener, address: &str, symptom: Symptom) -> Option<String> {
     let found = match listener {
-        Listener::Node => return None,
+        Listener::Node | Listener::RequiresTls => return None,
         Listener::NodeBehindTls if symptom == Symptom::NoAnswer => {
             return Some(format!(
                 "the node at {address} uses TLS\nuse https:// in --server, and give its CA with --ca"
@@ -167,6 +180,11 @@ impl Probe {
             Err(HttpError::Broken(_)) => None,
             // Some TLS servers answer a plain request with this status.
             Ok(listener @ Listener::OtherHttp(StatusCode::BAD_REQUEST)) => Some(listener),
+            Ok(Listener::RequiresTls) => {
+                // A node may refuse this probe too, for lack of a client certificate.
+                let secure = self.classify(&format!("https://{authority}")).await;
+                return Some(secure.unwrap_or(Listener::Node));
+            }
             Ok(listener) => return Some(listener),
         };
         match self.classify(&format!("https://{authority}")).await {
@@ -185,10 +203,16 @@ impl Probe {
     /// Returns the kind of the HTTP server at `origin`.
     async fn classify(&self, origin: &str) -> Result<Listener, HttpError> {
         let response = self.get(origin, NODE_PATH).await?;
-        if NODE_TEXTS.iter().any(|text| response.body().contains(text)) {
+        if response.body().contains(Remote::Client.tls_required()) {
+            return Ok(Listener::RequiresTls);
+        }
+        if NODE_FIELDS
+            .iter()
+            .any(|text| response.body().contains(text))
+        {
             return Ok(Listener::Node);
         }
-        if response.body().contains(ROUTER_TEXT) {
+        if response.body().contains(UNKNOWN_ROUTE) {
             return Ok(Listener::Router);
         }
         let metrics = self.page(origin, "/metrics").await.unwrap_or_default();

@@ -11,7 +11,7 @@ use crate::address::{Scheme, server_url};
 use crate::channel::NodeChannel;
 use crate::error::{self, ConnectError};
 use crate::tls::{Certificates, Pem, Tls};
-use crate::token::{Bearer, Token, TokenFileError};
+use crate::token::{Bearer, Token};
 
 /// Default timeout of a routing call with a short prompt, for which a later answer costs more
 /// latency than it saves.
@@ -206,7 +206,7 @@ impl ClientConfig {
         self
     }
 
-    /// Reads the access token from a file. The file is read again every 5 s, so that the token can
+    /// Reads the access token from a file. The file is read again every 2 s, so that the token can
     /// be replaced while the client runs. The file takes precedence over a [`token`](Self::with_token).
     #[must_use]
     pub fn with_token_file(mut self, path: impl Into<PathBuf>) -> Self {
@@ -215,17 +215,10 @@ impl ClientConfig {
     }
 
     pub(crate) fn bearer(&self) -> Result<Bearer, ConnectError> {
-        let Some(path) = &self.token_file else {
-            return self.token.bearer().ok_or(ConnectError::Token);
-        };
-        let unusable = |error: TokenFileError| ConnectError::TokenFile {
-            path: path.clone(),
-            reason: error.to_string(),
-        };
-        Token::read(path)
-            .map_err(unusable)?
-            .bearer()
-            .ok_or(ConnectError::Token)
+        match &self.token_file {
+            Some(path) => Bearer::from_file(path.clone()),
+            None => self.token.bearer(),
+        }
     }
 
     pub(crate) fn certificates(&self) -> Result<Option<Certificates>, ConnectError> {

@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -10,10 +9,9 @@ use std::task::{Context, Poll};
 use futures_util::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use kvindex_net::Renewable;
+use kvindex_net::{CERTIFICATE_RECIPE as RECIPE, Renewable, TlsCause, TlsClient};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{
@@ -107,28 +105,23 @@ impl Tls {
         if let Some(ca) = &self.ca {
             roots.add_parsable_certificates(ca.certificates("the CA")?);
         }
-        #[allow(
-            deprecated,
-            reason = "ring has no post-quantum key exchange; see decision 0015"
-        )]
-        let provider = Arc::new(ring::default_provider());
-        let builder = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots);
-        let mut config = match &self.identity {
-            None => builder.with_no_client_auth(),
+        let identity = match &self.identity {
+            None => None,
             Some((certificate, key)) => {
                 let chain = certificate.certificates("the client certificate")?;
                 let key = PrivateKeyDer::from_pem_slice(&key.read()?)
                     .map_err(|_| "the client's key contains no private key in PEM")?;
-                builder.with_client_auth_cert(chain, key).map_err(|error| {
-                    format!("the client certificate and its key cannot be used: {error}")
-                })?
+                Some((chain, key))
             }
         };
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Arc::new(config))
+        let client = TlsClient {
+            authorities: Some(roots),
+            identity,
+            protocols: &[b"h2"],
+        };
+        client
+            .build()
+            .map_err(|error| format!("the client certificate and its key cannot be used: {error}"))
     }
 }
 
@@ -168,26 +161,12 @@ impl Service<Uri> for TlsConnector {
 
 /// Returns a description with a remedy if the error or one of its causes comes from TLS.
 pub(crate) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
-    let mut next = Some(error);
-    let mut texts = String::new();
-    while let Some(error) = next {
-        let inner = error
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::get_ref);
-        let inner = inner.map(|inner| inner as &(dyn Error + 'static));
-        let tls = error
-            .downcast_ref()
-            .or_else(|| inner.and_then(|inner| inner.downcast_ref()));
-        if let Some(tls) = tls {
-            return Some(describe_rustls_error(tls));
-        }
-        texts.push_str(&error.to_string());
-        next = inner.or_else(|| error.source());
-    }
-    describe_by_text(&texts)
+    Some(match TlsCause::find(error)? {
+        TlsCause::Failed(error) => describe_rustls_error(&error),
+        TlsCause::Required => "the node speaks TLS there: use https://".into(),
+        TlsCause::Closed => "connection closed; the node may have stopped, speak TLS (use https://), or demand another client certificate".into(),
+    })
 }
-
-const RECIPE: &str = r#"for an openssl command that makes a valid one, see "Create a certificate" in the security guide"#;
 
 fn describe_rustls_error(error: &rustls::Error) -> String {
     match error {
@@ -234,34 +213,4 @@ fn describe_alert(alert: AlertDescription) -> Option<String> {
         _ => return None,
     };
     Some(text.into())
-}
-
-/// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the
-/// connection.
-fn describe_by_text(texts: &str) -> Option<String> {
-    let alerts = [
-        ("CertificateRequired", AlertDescription::CertificateRequired),
-        ("UnknownCA", AlertDescription::UnknownCA),
-        ("CertificateExpired", AlertDescription::CertificateExpired),
-        ("BadCertificate", AlertDescription::BadCertificate),
-    ];
-    // HTTP/2's error text for a plain-text connection to a TLS port.
-    if texts.contains("minimum requirements") {
-        return Some("the node speaks TLS there: use https://".into());
-    }
-    // These three errors have the same cause. Which one occurs depends on timing.
-    if ["connection closed", "broken pipe", "connection reset"]
-        .iter()
-        .any(|end| texts.contains(end))
-    {
-        // List the likely causes, because the real one may be lost: in TLS 1.3 a client certificate
-        // is rejected after the client considers itself connected, and the HTTP layer drops the
-        // final TLS alert.
-        let why = "the node may have stopped, speak TLS (use https://), or demand another client certificate";
-        return Some(format!("connection closed; {why}"));
-    }
-    let found = alerts
-        .iter()
-        .find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
-    found.and_then(|(_, alert)| describe_alert(*alert))
 }

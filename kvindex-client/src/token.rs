@@ -1,78 +1,51 @@
 //! The headers of every call: its deadline and the access token, which may come from a file that
 //! changes.
 
-use kvindex_net::{MAX_CREDENTIAL_BYTES, read_text_file};
+use kvindex_net::{MAX_CREDENTIAL_BYTES, Renewable, read_text_file};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Interval at which the token file is read. When replacing a token, keep the old one valid for
-/// longer than this.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+use crate::error::ConnectError;
 
 /// An access token. Its `Debug` output does not contain the secret.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Token(Option<String>);
-
-/// Why a token file is unusable. Each message is worded to follow the file's name.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum TokenFileError {
-    #[error("cannot be read: {0}")]
-    Unreadable(#[from] std::io::Error),
-    #[error("is empty")]
-    Empty,
-}
 
 impl Token {
     pub(crate) fn new(secret: impl Into<String>) -> Self {
         Self(Some(secret.into()))
     }
 
-    /// Reads a token from a file.
-    pub(crate) fn read(path: &Path) -> Result<Self, TokenFileError> {
-        let text = read_text_file(path, MAX_CREDENTIAL_BYTES)?;
-        if text.trim().is_empty() {
-            return Err(TokenFileError::Empty);
-        }
-        Ok(Self::new(text))
-    }
-
-    /// Returns the shared header value, or `None` if the token contains characters that a header
-    /// cannot carry.
-    pub(crate) fn bearer(&self) -> Option<Bearer> {
-        let value = match self.header() {
-            TokenHeader::Unset => None,
-            TokenHeader::Valid(value) => Some(Arc::new(value)),
-            TokenHeader::Invalid => return None,
-        };
-        Some(Bearer(Arc::new(ArcSwapOption::new(value))))
-    }
-
-    fn header(&self) -> TokenHeader {
-        let Some(secret) = &self.0 else {
-            return TokenHeader::Unset;
-        };
-        let Ok(mut value) = format!("Bearer {}", secret.trim()).parse::<MetadataValue<Ascii>>()
-        else {
-            return TokenHeader::Invalid;
-        };
-        value.set_sensitive(true);
-        TokenHeader::Valid(value)
+    /// Returns the shared header value.
+    pub(crate) fn bearer(&self) -> Result<Bearer, ConnectError> {
+        let header = self.0.as_deref().map(header).transpose()?;
+        Ok(Bearer(Renewable::fixed(header)))
     }
 }
 
-/// A token as the value of the `authorization` header.
-enum TokenHeader {
-    Unset,
-    Valid(MetadataValue<Ascii>),
-    /// The token contains characters that a header cannot carry.
-    Invalid,
+fn header(secret: &str) -> Result<MetadataValue<Ascii>, ConnectError> {
+    let value = format!("Bearer {}", secret.trim()).parse();
+    let mut value: MetadataValue<Ascii> = value.map_err(|_| ConnectError::Token)?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+fn read_header(path: &Path) -> Result<MetadataValue<Ascii>, ConnectError> {
+    let unusable = |reason: String| ConnectError::TokenFile {
+        path: path.into(),
+        reason,
+    };
+    let text = read_text_file(path, MAX_CREDENTIAL_BYTES)
+        .map_err(|error| unusable(format!("cannot be read: {error}")))?;
+    if text.trim().is_empty() {
+        return Err(unusable("is empty".into()));
+    }
+    header(&text)
 }
 
 impl fmt::Debug for Token {
@@ -83,36 +56,11 @@ impl fmt::Debug for Token {
 
 /// The `authorization` header, if a token is set. Clones share the value.
 #[derive(Debug, Clone)]
-pub(crate) struct Bearer(Arc<ArcSwapOption<MetadataValue<Ascii>>>);
+pub(crate) struct Bearer(pub(crate) Renewable<Option<MetadataValue<Ascii>>>);
 
 impl Bearer {
-    /// Updates the token whenever the file at `path` changes. An unusable file is ignored: it may
-    /// be half written, and the previous token may still be valid.
-    pub(crate) async fn watch_file(self, path: PathBuf) {
-        loop {
-            tokio::time::sleep(RELOAD_INTERVAL).await;
-            let read = path.clone();
-            // Reading from a network file system may block.
-            let Ok(token) = tokio::task::spawn_blocking(move || Token::read(&read)).await else {
-                continue;
-            };
-            match token.map(|token| token.header()) {
-                Ok(TokenHeader::Valid(value)) => self.update(value),
-                Ok(TokenHeader::Unset | TokenHeader::Invalid) => {
-                    tracing::warn!(path = %path.display(), "token file ignored: line break or control character in it");
-                }
-                Err(reason) => {
-                    tracing::warn!(path = %path.display(), %reason, "token file ignored");
-                }
-            }
-        }
-    }
-
-    fn update(&self, value: MetadataValue<Ascii>) {
-        if self.0.load().as_deref() != Some(&value) {
-            self.0.store(Some(Arc::new(value)));
-            tracing::info!("access token replaced");
-        }
+    pub(crate) fn from_file(path: PathBuf) -> Result<Self, ConnectError> {
+        Renewable::load(move || read_header(&path).map(Some)).map(Self)
     }
 }
 
@@ -127,10 +75,8 @@ pub(crate) struct CallHeaders {
 
 impl Interceptor for CallHeaders {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(value) = self.bearer.0.load().as_deref() {
-            request
-                .metadata_mut()
-                .insert("authorization", value.clone());
+        if let Some(value) = self.bearer.0.last() {
+            request.metadata_mut().insert("authorization", value);
         }
         if let Some(timeout) = self.timeout {
             request.set_timeout(timeout);
@@ -161,7 +107,7 @@ mod tests {
             !format!("{token:?} {headers:?}").contains("secret"),
             "{token:?} {headers:?}"
         );
-        assert!(Token::new("two\nlines").bearer().is_none());
+        assert!(Token::new("two\nlines").bearer().is_err());
         let mut none = CallHeaders {
             bearer: Token::default().bearer().unwrap(),
             timeout: None,

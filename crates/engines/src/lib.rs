@@ -35,6 +35,7 @@ mod rendering;
 mod requests;
 pub mod workers;
 
+pub use client::api_key::read_api_key;
 pub use client::meter::ReadMeter;
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError, InvalidEngineAddress};
 pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADERS, pull_params};

@@ -1,4 +1,4 @@
-//! Detects changes of files that a running node reloads: configuration, access file, certificates.
+//! Detects changes of files that configure a running node: its settings and its access file.
 //!
 //! The files are read every two seconds and their contents compared. Modification times do not
 //! suffice, because a changed file can have the same one. Neither do notifications of the operating
@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between two reads.
-const INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches the contents that a function reads from one or more files.
 pub struct FileWatcher<T> {
     read: Arc<dyn Fn() -> T + Send + Sync>,
     /// Contents that were returned last.
-    last: Option<T>,
+    last: T,
 }
 
 impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
@@ -24,7 +24,7 @@ impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
     pub fn new(initial: T, read: impl Fn() -> T + Send + Sync + 'static) -> Self {
         Self {
             read: Arc::new(read),
-            last: Some(initial),
+            last: initial,
         }
     }
 
@@ -32,8 +32,8 @@ impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
     pub async fn changed(&mut self) -> T {
         loop {
             let contents = self.next_read().await;
-            if self.last.as_ref() != Some(&contents) {
-                self.last = Some(contents.clone());
+            if self.last != contents {
+                self.last = contents.clone();
                 return contents;
             }
         }
@@ -45,22 +45,17 @@ impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
         let mut before = None;
         loop {
             let contents = self.next_read().await;
-            if self.last.as_ref() != Some(&contents) && before.as_ref() == Some(&contents) {
-                self.last = Some(contents.clone());
+            if self.last != contents && before.as_ref() == Some(&contents) {
+                self.last = contents.clone();
                 return contents;
             }
             before = Some(contents);
         }
     }
 
-    /// Makes the next read count as a change, whatever it returns.
-    pub fn invalidate(&mut self) {
-        self.last = None;
-    }
-
     async fn next_read(&self) -> T {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(READ_INTERVAL).await;
             let read = Arc::clone(&self.read);
             // An error means that `read` panicked. The panic hook reports it.
             if let Ok(contents) = tokio::task::spawn_blocking(move || read()).await {
@@ -82,9 +77,7 @@ mod tests {
         let read = Arc::clone(&file);
         let mut watcher = FileWatcher::new(0, move || read.load(Ordering::Relaxed));
         assert_eq!(watcher.changed().await, 1);
-        assert!(timeout(INTERVAL * 5, watcher.changed()).await.is_err());
-        watcher.invalidate();
-        assert_eq!(watcher.changed().await, 1);
+        assert!(timeout(READ_INTERVAL * 5, watcher.changed()).await.is_err());
         file.store(2, Ordering::Relaxed);
         assert_eq!(watcher.changed().await, 2);
     }
@@ -97,9 +90,9 @@ mod tests {
             FileWatcher::new(0, move || reads.fetch_add(1, Ordering::Relaxed).min(2) + 1);
         let start = Instant::now();
         assert_eq!(watcher.changed_and_stable().await, 3);
-        assert_eq!(start.elapsed().as_secs(), 4 * INTERVAL.as_secs());
+        assert_eq!(start.elapsed().as_secs(), 4 * READ_INTERVAL.as_secs());
         assert!(
-            timeout(INTERVAL * 5, watcher.changed_and_stable())
+            timeout(READ_INTERVAL * 5, watcher.changed_and_stable())
                 .await
                 .is_err()
         );

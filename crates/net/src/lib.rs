@@ -32,6 +32,8 @@ mod remote;
 mod renewable;
 mod tasks;
 mod text_files;
+#[cfg(feature = "tls")]
+mod tls_client;
 #[cfg(feature = "trace")]
 pub mod trace;
 
@@ -44,7 +46,7 @@ pub use file_watcher::FileWatcher;
 pub use http::*;
 pub use listen::listen;
 pub use log_throttle::LogThrottle;
-pub use lookup::{NameOwner, look_up, look_up_in_background};
+pub use lookup::{NameOwner, look_up, look_up_address, look_up_in_background};
 pub use path::{CallOutcome, PathHealth, PathState};
 pub use port::ReservedPort;
 pub use prometheus::{MetricSample, metric_samples, metric_value};
@@ -54,3 +56,5 @@ pub use remote::{Http2Settings, Remote, enable_keepalive};
 pub use renewable::Renewable;
 pub use tasks::{CaughtPanic, TaskFailure, Tasks, catch_panic, panic_message};
 pub use text_files::{MAX_CREDENTIAL_BYTES, decode_text, read_pem_file, read_text, read_text_file};
+#[cfg(feature = "tls")]
+pub use tls_client::{CERTIFICATE_RECIPE, TlsCause, TlsClient, tls_provider};

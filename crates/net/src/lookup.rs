@@ -17,6 +17,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use crate::address::HostPort;
+
 /// Maximum concurrent lookups for one tenant.
 const LOOKUPS_PER_TENANT: usize = 4;
 /// Maximum concurrent lookups for all tenants together.
@@ -31,6 +33,7 @@ const SLOW_LOOKUP: Duration = Duration::from_secs(1);
 /// and all names count as new again.
 const MAX_KNOWN_NAMES: usize = 16_384;
 
+#[allow(clippy::disallowed_methods, reason = "this is the one resolver")]
 static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(|| {
     Resolver::new(
         SLOW_LOOKUP,
@@ -57,6 +60,21 @@ pub async fn look_up(name: &str, owner: &NameOwner) -> io::Result<Vec<SocketAddr
         Ok(ip) => Ok(vec![SocketAddr::new(ip, 0)]),
         Err(_) => RESOLVER.look_up(name, owner).await,
     }
+}
+
+/// Returns the addresses of `host:port`, for a name in the process's own settings.
+///
+/// # Errors
+/// If the text is malformed, the name is unknown, or the name server fails.
+pub async fn look_up_address(address: &str) -> io::Result<Vec<SocketAddr>> {
+    let invalid =
+        |error| io::Error::new(io::ErrorKind::InvalidInput, format!("{address:?} {error}"));
+    let address = HostPort::parse(address).map_err(invalid)?;
+    let mut found = look_up(&address.host.lookup_name(), &NameOwner::Process).await?;
+    for target in &mut found {
+        target.set_port(address.port);
+    }
+    Ok(found)
 }
 
 /// Like [`look_up`], for periodic checks. These wait only for each other, so any number of them

@@ -115,7 +115,7 @@ impl Remote {
 
     /// Returns the error message for a plaintext connection to a TLS listener.
     #[cfg(feature = "http")]
-    pub(crate) fn tls_required(self) -> &'static str {
+    pub fn tls_required(self) -> &'static str {
         match self {
             Self::Client => "this port requires TLS: use https://",
             Self::Peer => "this peer port requires TLS: set tls.peer_cert",

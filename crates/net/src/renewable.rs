@@ -1,39 +1,59 @@
-//! Credentials that a client reads from files each time it needs them.
+//! Credentials from files that may be replaced while the program runs: certificates, tokens and
+//! keys. If the new files are unusable, the previous value stays.
 
 use parking_lot::Mutex;
 use std::fmt::{self, Display};
 use std::sync::Arc;
 
-use crate::log_throttle::LogThrottle;
+use crate::file_watcher::READ_INTERVAL;
 
-/// A value from files that may be replaced while the program runs, such as a client certificate.
-/// Clones share the value.
+/// A credential from files. Clones share the value.
 ///
-/// Nothing watches the files: [`current`](Self::current) reads them. So it suits rare events, such
-/// as a new connection. A listener uses a [`FileWatcher`](crate::FileWatcher) instead.
+/// A rare user, such as a new outgoing connection, calls [`current`](Self::current), which reads the
+/// files. A frequent one calls [`last`](Self::last), and runs [`watch`](Self::watch) in a task.
 #[derive(Clone)]
 pub struct Renewable<T>(Arc<Shared<T>>);
 
-type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
+/// Takes the value in use, and returns its successor if the files have changed.
+type Update<T> = Box<dyn Fn(&T) -> Result<Option<T>, String> + Send + Sync>;
 
 struct Shared<T> {
     /// `None` for a value that never changes.
-    load: Option<Load<T>>,
+    update: Option<Update<T>>,
     last: Mutex<T>,
-    failure_log: LogThrottle,
+    /// The error of the last read, so that it is reported only once.
+    last_error: Mutex<Option<String>>,
+}
+
+/// The result of reading the files again.
+pub(crate) enum Renewal {
+    Unchanged,
+    Replaced,
+    /// The files are unusable for a new reason. For example, only one of a certificate and its key
+    /// has been replaced so far.
+    Refused(String),
+    /// The files are unusable for the same reason as before.
+    StillRefused,
 }
 
 impl<T: Clone + Send + 'static> Renewable<T> {
-    /// Calls `load` now, and again for each use. `load` may block.
+    /// Calls `load` now, and again for each renewal. `load` may block.
     ///
     /// # Errors
     /// Returns the error of the first call.
     pub fn load<E: Display>(
         load: impl Fn() -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Self, E> {
-        let first = load()?;
-        let load = move || load().map_err(|error| error.to_string());
-        Ok(Self::new(first, Some(Box::new(load))))
+        Ok(Self::with_updates(load()?, move |_| load().map(Some)))
+    }
+
+    /// Creates a value whose renewal calls `update`, which returns `None` to keep the value.
+    pub(crate) fn with_updates<E: Display>(
+        first: T,
+        update: impl Fn(&T) -> Result<Option<T>, E> + Send + Sync + 'static,
+    ) -> Self {
+        let update = move |last: &T| update(last).map_err(|error| error.to_string());
+        Self::new(first, Some(Box::new(update)))
     }
 
     /// Creates a value that never changes.
@@ -42,22 +62,17 @@ impl<T: Clone + Send + 'static> Renewable<T> {
         Self::new(value, None)
     }
 
-    fn new(value: T, load: Option<Load<T>>) -> Self {
+    fn new(value: T, update: Option<Update<T>>) -> Self {
         Self(Arc::new(Shared {
-            load,
+            update,
             last: Mutex::new(value),
-            failure_log: LogThrottle::default(),
+            last_error: Mutex::default(),
         }))
     }
 
-    /// Reads the files again. Returns the last value if they are unusable, for example because only
-    /// one of a certificate and its key has been replaced so far.
+    /// Reads the files again, and returns the last usable value.
     pub async fn current(&self) -> T {
-        if self.0.load.is_some() {
-            let shared = Arc::clone(&self.0);
-            // An error means that `load` panicked. The panic hook reports it.
-            let _ = tokio::task::spawn_blocking(move || shared.reload()).await;
-        }
+        log_refusal(self.renew().await);
         self.last()
     }
 
@@ -66,21 +81,55 @@ impl<T: Clone + Send + 'static> Renewable<T> {
     pub fn last(&self) -> T {
         self.0.last.lock().clone()
     }
+
+    /// Reads the files every two seconds. Never returns.
+    pub async fn watch(self) {
+        self.watch_with(log_refusal).await;
+    }
+
+    /// Like [`Self::watch`], but passes each result to `report` and logs nothing.
+    pub(crate) async fn watch_with(self, mut report: impl FnMut(Renewal)) {
+        loop {
+            tokio::time::sleep(READ_INTERVAL).await;
+            report(self.renew().await);
+        }
+    }
+
+    async fn renew(&self) -> Renewal {
+        if self.0.update.is_none() {
+            return Renewal::Unchanged;
+        }
+        let shared = Arc::clone(&self.0);
+        let renewed = tokio::task::spawn_blocking(move || shared.renew()).await;
+        // An error means that the update panicked. The panic hook reports it.
+        renewed.unwrap_or(Renewal::StillRefused)
+    }
 }
 
-impl<T> Shared<T> {
-    fn reload(&self) {
-        let Some(load) = &self.load else {
-            return;
+impl<T: Clone> Shared<T> {
+    fn renew(&self) -> Renewal {
+        let Some(update) = &self.update else {
+            return Renewal::Unchanged;
         };
-        match load() {
-            Ok(value) => *self.last.lock() = value,
-            Err(error) => {
-                if self.failure_log.is_due() {
-                    tracing::warn!(%error, "file not reloaded; keeping its previous content");
-                }
+        let last = self.last.lock().clone();
+        let updated = update(&last);
+        let error = updated.as_ref().err().cloned();
+        let previous_error = std::mem::replace(&mut *self.last_error.lock(), error);
+        match updated {
+            Ok(None) => Renewal::Unchanged,
+            Ok(Some(value)) => {
+                *self.last.lock() = value;
+                Renewal::Replaced
             }
+            Err(error) if previous_error.as_ref() == Some(&error) => Renewal::StillRefused,
+            Err(error) => Renewal::Refused(error),
         }
+    }
+}
+
+fn log_refusal(renewal: Renewal) {
+    if let Renewal::Refused(error) = renewal {
+        tracing::warn!(%error, "file not reloaded; keeping its previous content");
     }
 }
 

@@ -5,7 +5,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, Request, header};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use kvindex_client::v1::{self, TrustState};
+use kvindex_client::v1::{self};
 use kvindex_client::{Client, ClientConfig, PromptTokens};
 use kvindex_net::HttpClient;
 use kvindex_server::config::Config;
@@ -255,27 +255,18 @@ impl Testbed {
     async fn wait_connected(&self, count: usize) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
-            let listed = self
-                .client
-                .list_workers(v1::ListWorkersRequest::default())
-                .await?;
-            let streams = listed.workers.iter().flat_map(|worker| &worker.streams);
+            let node = self.index.as_ref().context("the index is stopped")?.node();
             // Wait only for the connection, not for the `Live` state: a new engine has sent no
             // events, so its stream is not live yet.
-            let is_connecting = |stream: &&v1::WorkerStream| {
-                stream.trust.as_ref().is_none_or(|trust| {
-                    trust.state() != TrustState::Live && trust.reason.contains("not connected")
-                })
-            };
+            let mut connecting = node.registered_workers();
+            connecting.retain(|worker| !node.is_connected(&worker.definition));
             self.router.fleet().refresh().await?;
-            if streams.filter(is_connecting).count() == 0
-                && self.router.fleet().all().len() == count
-            {
+            if connecting.is_empty() && self.router.fleet().all().len() == count {
                 return Ok(());
             }
             ensure!(
                 began.elapsed() < STEP_TIMEOUT,
-                "engines not connected to the index: {listed:?}"
+                "engines not connected to the index: {connecting:?}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

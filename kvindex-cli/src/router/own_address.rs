@@ -17,10 +17,8 @@ pub(super) async fn find(engines: Vec<EngineAddress>, router: SocketAddr) -> Opt
     for engine in engines {
         if engine.authority.ends_with(&port) {
             lookups.spawn(async move {
-                let mut found = tokio::net::lookup_host(engine.authority.clone())
-                    .await
-                    .ok()?;
-                let is_router = found.any(|target| reaches(target, router.ip()));
+                let found = kvindex_net::look_up_address(&engine.authority).await.ok()?;
+                let is_router = found.into_iter().any(|target| reaches(target, router.ip()));
                 is_router.then_some(engine)
             });
         }

@@ -225,7 +225,7 @@ impl Ports {
 /// Listens on the first address of `HOST:PORT` that can be bound.
 async fn listen_by_name(name: &str) -> io::Result<TcpListener> {
     let mut result = Err(ErrorKind::AddrNotAvailable.into());
-    for address in tokio::net::lookup_host(name).await? {
+    for address in kvindex_net::look_up_address(name).await? {
         result = kvindex_net::listen(address);
         if result.is_ok() {
             break;

@@ -109,8 +109,8 @@ impl Balancer {
                 ),
             );
         }
-        if let Some(path) = config.token_path() {
-            tasks.spawn("token reload", bearer.watch_file(path.to_owned()));
+        if config.token_path().is_some() {
+            tasks.spawn("token reload", bearer.0.watch());
         }
         Ok(balancer)
     }

@@ -93,9 +93,11 @@ async fn lookup(server: &str) -> Vec<SocketAddr> {
     let Some((host, port)) = host_and_port(server) else {
         return Vec::new();
     };
-    match tokio::net::lookup_host((host, port)).await {
-        Ok(addresses) => {
-            let mut addresses: Vec<SocketAddr> = addresses.collect();
+    match kvindex_net::look_up(&host, &kvindex_net::NameOwner::Process).await {
+        Ok(mut addresses) => {
+            for address in &mut addresses {
+                address.set_port(port);
+            }
             addresses.sort();
             addresses.dedup();
             addresses

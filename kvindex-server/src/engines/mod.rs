@@ -9,8 +9,7 @@ mod problems;
 mod scrapes;
 mod turns;
 
-use arc_swap::ArcSwap;
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvindex_core::EngineKind;
@@ -26,10 +25,7 @@ use std::time::Duration;
 use crate::config::{Config, DescriptorBudget};
 pub(crate) use connections::ConnectionOpener;
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
-use kvindex_net::{
-    ConnectionBudget, FileWatcher, MAX_CREDENTIAL_BYTES, NameOwner, ServerTrust, Tasks,
-    read_text_file,
-};
+use kvindex_net::{ConnectionBudget, NameOwner, Renewable, ServerTrust, Tasks};
 pub(crate) use metrics::scrapes_registry;
 pub(crate) use poller::Poller;
 pub(crate) use scrapes::MetricsReader;
@@ -68,9 +64,8 @@ pub struct Engines {
     reader: EngineReader,
     turns: Turns,
     renderer: Renderer,
-    key_file: Option<PathBuf>,
     /// The `Authorization` header with the API key; empty if there is no key.
-    credentials: ArcSwap<HeaderMap>,
+    credentials: Renewable<HeaderMap>,
 }
 
 fn render_timeout(time_limit: Duration) -> PromptError {
@@ -106,8 +101,10 @@ impl Engines {
         config: &Config,
         trust: ServerTrust,
     ) -> Result<Self, EngineKeyError> {
-        let key_file = config.engine_key_file.as_deref();
-        let credentials = key_file.map(read_key).transpose()?.unwrap_or_default();
+        let credentials = match config.engine_key_file.clone() {
+            Some(path) => Renewable::load(move || read_key(&path))?,
+            None => Renewable::fixed(HeaderMap::new()),
+        };
         let max_connections = DescriptorBudget::from_config(config).outgoing_connections;
         let connections = ConnectionBudget::new(max_connections);
         let client = EngineClient::with_budget_and_trust(connections.clone(), trust.clone());
@@ -116,8 +113,7 @@ impl Engines {
             reader: EngineReader::with_budget_and_trust(connections.clone(), trust),
             turns: Turns::new(max_connections),
             connections,
-            key_file: key_file.map(Path::to_owned),
-            credentials: ArcSwap::from_pointee(credentials),
+            credentials,
         })
     }
 
@@ -138,25 +134,8 @@ impl Engines {
     }
 
     /// Reloads the API key whenever its file changes.
-    pub(crate) fn watch_key_file(self: &Arc<Self>, tasks: &mut Tasks) {
-        let Some(path) = self.key_file.clone() else {
-            return;
-        };
-        let mut watcher =
-            FileWatcher::new(Ok(HeaderMap::clone(&self.credentials.load())), move || {
-                read_key(&path)
-            });
-        let engines = Arc::clone(self);
-        tasks.spawn("engine key watcher", async move {
-            loop {
-                match watcher.changed().await {
-                    Ok(credentials) => engines.credentials.store(Arc::new(credentials)),
-                    Err(error) => {
-                        tracing::warn!(%error, "engine key not reloaded; keeping the previous one");
-                    }
-                }
-            }
-        });
+    pub(crate) fn watch_key_file(&self, tasks: &mut Tasks) {
+        tasks.spawn("engine key watcher", self.credentials.clone().watch());
     }
 
     /// Returns the headers for a call to a worker's engine. The API key is never sent to an address
@@ -171,7 +150,7 @@ impl Engines {
 
     /// Returns the headers for a call to an address that the operator has chosen.
     pub(crate) fn operator_headers(&self) -> HeaderMap {
-        HeaderMap::clone(&self.credentials.load())
+        self.credentials.last()
     }
 
     /// Asks an engine to render a prompt to token ids for a tenant. `time_limit` starts once the
@@ -325,18 +304,10 @@ impl Engines {
 }
 
 fn read_key(path: &Path) -> Result<HeaderMap, EngineKeyError> {
-    let unusable = |reason: String| EngineKeyError {
+    kvindex_engines::read_api_key(path).map_err(|reason| EngineKeyError {
         path: path.into(),
         reason,
-    };
-    let text =
-        read_text_file(path, MAX_CREDENTIAL_BYTES).map_err(|error| unusable(error.to_string()))?;
-    let key = Some(text.trim()).filter(|key| !key.is_empty());
-    let value = key.and_then(|key| HeaderValue::try_from(format!("Bearer {key}")).ok());
-    let mut value =
-        value.ok_or_else(|| unusable("it must contain the API key, in one line".into()))?;
-    value.set_sensitive(true);
-    Ok(HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
+    })
 }
 
 /// Returns the remedy for an engine that requires an API key.
@@ -373,14 +344,15 @@ fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use axum::http::{HeaderValue, header};
     use kvindex_engines::workers::RawWorker;
 
     #[test]
     fn key_is_not_sent_to_an_address_that_a_tenant_has_chosen() {
-        let engines = Engines::open(&Config::defaults()).unwrap();
+        let mut engines = Engines::open(&Config::defaults()).unwrap();
         let key =
             HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static("Bearer k"))]);
-        engines.credentials.store(Arc::new(key));
+        engines.credentials = Renewable::fixed(key);
         let id_and_headers = |by_tenant| {
             let written = RawWorker {
                 address: Some("h:1".into()),

@@ -200,12 +200,12 @@ impl MetricsReader {
             drop(turn);
             match outcome {
                 ScrapeOutcome::Read(_) | ScrapeOutcome::OverLimit(_) => {
-                    cost.record(began.elapsed())
+                    cost.record(began.elapsed());
                 }
                 // The engine may be frozen, or behind a firewall, so the time says nothing.
                 ScrapeOutcome::TimedOut(_) => {}
                 ScrapeOutcome::NoResponse | ScrapeOutcome::Refused(_) => {
-                    cost = ScrapeCost::default()
+                    cost = ScrapeCost::default();
                 }
             }
             if let ScrapeOutcome::Read(metrics) = &mut outcome {

@@ -151,7 +151,7 @@ fn a_batch_pushed_for_an_earlier_registration_is_refused() {
     let WorkerChange::Publish { events } = late else {
         unreachable!()
     };
-    let error = publish_result(refused, &events).unwrap_err().to_string();
+    let error = publish_result(&refused, &events).unwrap_err().to_string();
     assert!(
         error.starts_with("worker a was registered again after"),
         "{error}"

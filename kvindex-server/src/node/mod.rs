@@ -199,7 +199,7 @@ impl Node {
         let change = WorkerChange::Publish {
             events: events.clone(),
         };
-        publish_result(self.apply_change(change, AppliedEntry::at(0)), &events)
+        publish_result(&self.apply_change(change, AppliedEntry::at(0)), &events)
     }
 
     /// Returns the last scrapes of the engines' metrics.

@@ -140,12 +140,12 @@ impl PushedBatch {
 
 /// Converts the result of a pushed batch.
 pub(crate) fn publish_result(
-    answer: ChangeAnswer,
+    answer: &ChangeAnswer,
     events: &StreamEvents,
 ) -> Result<Published, PublishError> {
     let generation = events.generation;
     let seq = events.batches.last().map_or(BatchSeq(0), |b: &Batch| b.seq);
-    match answer {
+    match *answer {
         ChangeAnswer::Published { applied, duplicate } => Ok(Published { applied, duplicate }),
         ChangeAnswer::PublishGap { expected } => Err(PublishError::Gap {
             seq,

@@ -375,7 +375,8 @@ impl Node {
     }
 
     /// Returns false if a stream of the worker should be connected to this node, and is not.
-    pub(crate) fn is_connected(&self, worker: &WorkerDefinition) -> bool {
+    #[must_use]
+    pub fn is_connected(&self, worker: &WorkerDefinition) -> bool {
         let health = self.health_lookup();
         let mut ranks = worker.streams.iter().map(|source| source.dp_rank);
         ranks.all(|dp_rank| {

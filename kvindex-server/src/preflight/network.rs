@@ -234,9 +234,8 @@ fn overlap(a: IpAddr, a_prefix: u8, b: IpAddr, b_prefix: u8) -> bool {
 }
 
 pub(super) async fn resolve(name: &str) -> Result<Vec<SocketAddr>, ResolveError> {
-    match tokio::time::timeout(TIMEOUT, tokio::net::lookup_host(name)).await {
+    match tokio::time::timeout(TIMEOUT, kvindex_net::look_up_address(name)).await {
         Ok(Ok(found)) => {
-            let found: Vec<SocketAddr> = found.collect();
             if found.is_empty() {
                 Err(ResolveError::NoAddress)
             } else {

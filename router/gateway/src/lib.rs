@@ -47,6 +47,7 @@ pub use budget::DEFAULT_MEMORY_BUDGET_BYTES;
 pub use fleet::{Engine, Fleet, ProbeKey};
 pub use kvindex_resilience::Rules;
 pub use kvindex_scheduler::Policy;
+pub use paths::UNKNOWN_ROUTE;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
 pub use router::{AllowedOrigins, InvalidOrigins, Router, RouterOptions};
 pub use serving::ServeError;

@@ -1,6 +1,7 @@
 //! Calls to engines: their addresses, and the settings of the HTTP client for them.
 
 pub(crate) mod answers;
+pub(crate) mod api_key;
 pub(crate) mod meter;
 
 use bytes::Bytes;

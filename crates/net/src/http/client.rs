@@ -11,19 +11,15 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{
-    self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::allowance::ReceivedBody;
 use super::connector::{BudgetedConnector, ConnectionBudget, run_call};
-use super::tls::{TlsError, TlsFile, tls_provider};
+use super::tls::{TlsError, TlsFile};
 use crate::lookup::NameOwner;
 use crate::renewable::Renewable;
+use crate::tls_client::TlsClient;
 
 /// The default idle timeout of hyper's connection pool.
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -261,56 +257,14 @@ fn root_cause(error: &dyn Error) -> String {
 
 /// Returns settings that verify servers with `authorities`, or that accept any certificate.
 fn tls_config(authorities: Option<RootCertStore>) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(tls_provider())
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions of TLS");
-    let builder = match authorities {
-        Some(authorities) => builder.with_root_certificates(authorities),
-        None => builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyCertificate)),
+    let client = TlsClient {
+        authorities,
+        identity: None,
+        protocols: &[],
     };
-    Arc::new(builder.with_no_client_auth())
-}
-
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        tls_provider()
-            .signature_verification_algorithms
-            .supported_schemes()
-    }
+    client
+        .build()
+        .expect("only a client certificate can be refused")
 }
 
 #[cfg(test)]

@@ -17,10 +17,8 @@
 //! once tries another node, whereas a queued client does not.
 
 use parking_lot::Mutex;
-use rustix::io::Errno;
 use std::collections::HashMap;
-use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +29,6 @@ use tokio::time::Instant;
 use super::accept_queue::AcceptQueue;
 use super::activity::{Activity, ConnectionUse};
 use super::metrics::NetMetrics;
-use crate::address::canonical;
 use crate::log_throttle::LogThrottle;
 
 /// An address may open another connection while its connection count is below this factor times the
@@ -49,12 +46,9 @@ const NEW_FOR: Duration = Duration::from_secs(10);
 /// freely. Unique local addresses are counted whole.
 const IPV6_PREFIX: u32 = 64;
 
-/// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// File descriptors allowed above the limit, for a connection that is being checked and for evicted
-/// ones that are still closing.
-const SPARE_DESCRIPTORS: usize = 4;
+/// File descriptors allowed above the limit, for evicted connections that are still closing. The
+/// connection that is being checked takes one more.
+const SPARE_DESCRIPTORS: usize = 3;
 
 /// Counts and limits the connections of a listener.
 #[derive(Debug)]
@@ -69,7 +63,6 @@ pub struct ConnectionLimiter {
     metrics: NetMetrics,
     evictions: LogThrottle,
     refusals: LogThrottle,
-    failures: LogThrottle,
 }
 
 /// Open connections. `by_address` only contains addresses with a connection.
@@ -178,21 +171,10 @@ pub(crate) struct ConnectionPermit {
     open: Arc<Mutex<OpenConnections>>,
 }
 
-/// A connection within the limit.
-pub(crate) struct AcceptedConnection {
-    pub(crate) stream: TcpStream,
-    /// The address of the client.
-    pub(crate) from: SocketAddr,
-    pub(crate) permit: ConnectionPermit,
-    /// The permit for the socket's file descriptor. Must be held until the socket is closed.
-    pub(crate) descriptor: OwnedSemaphorePermit,
-}
-
 impl ConnectionLimiter {
     /// Creates a limiter for the listener named `listener`.
     pub fn new(listener: &'static str, limit: usize, metrics: NetMetrics) -> Self {
         let refusals = LogThrottle::default();
-        let failures = LogThrottle::default();
         Self {
             listener,
             limit,
@@ -202,7 +184,6 @@ impl ConnectionLimiter {
             metrics,
             evictions: LogThrottle::default(),
             refusals,
-            failures,
         }
     }
 
@@ -216,37 +197,24 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Returns the next connection within the limit. Cancel safe.
-    pub(crate) async fn accept(&self, listener: &TcpListener) -> AcceptedConnection {
-        let descriptor = Arc::clone(&self.descriptors).acquire_owned().await;
-        let descriptor = descriptor.expect("the semaphore is never closed");
-        loop {
-            match listener.accept().await {
-                Ok((stream, _)) if self.is_stale(&stream, listener) => self.record_stale(),
-                Ok((stream, from)) => {
-                    let from = canonical(from);
-                    // Dropping a refused connection closes it.
-                    if let Some(permit) = self.try_accept(from.ip()) {
-                        return AcceptedConnection {
-                            stream,
-                            from,
-                            permit,
-                            descriptor,
-                        };
-                    }
-                }
-                // The client has closed the connection.
-                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
-                Err(error) => {
-                    self.metrics.accept_failed(self.listener);
-                    if self.failures.is_due() {
-                        let listener = self.listener;
-                        tracing::warn!(listener, %error, "accepting connections failed; retrying{}", remedy(&error));
-                    }
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                }
-            }
+    /// Returns the permit of a connection within the limit, and that of its file descriptor, which
+    /// must be held until the socket is closed.
+    pub(crate) async fn admit(
+        &self,
+        stream: &TcpStream,
+        from: IpAddr,
+        listener: &TcpListener,
+    ) -> Option<(ConnectionPermit, OwnedSemaphorePermit)> {
+        let descriptor = Arc::clone(&self.descriptors).acquire_owned().await.ok()?;
+        if self.is_stale(stream, listener) {
+            self.record_stale();
+            return None;
         }
+        Some((self.try_accept(from)?, descriptor))
+    }
+
+    pub(crate) fn record_failed_accept(&self) {
+        self.metrics.accept_failed(self.listener);
     }
 
     fn is_stale(&self, stream: &TcpStream, listener: &TcpListener) -> bool {
@@ -349,24 +317,11 @@ pub(super) fn counted_address(from: IpAddr) -> IpAddr {
     }
 }
 
-/// Returns the remedy for a failed accept, as the end of a log line.
-fn remedy(error: &io::Error) -> &'static str {
-    match Errno::from_io_error(error) {
-        Some(Errno::MFILE) => {
-            "; too many open files in this process: raise its limit (ulimit -n, LimitNOFILE)"
-        }
-        Some(Errno::NFILE) => "; too many open files on this machine: raise fs.file-max",
-        Some(Errno::NOBUFS | Errno::NOMEM) => "; out of memory for sockets",
-        _ => "",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::http::activity::OpenCall;
     use futures_util::FutureExt;
-    use socket2::SockRef;
 
     /// Tries to open `tries` connections, and returns the accepted ones, each busy with an
     /// authorized call.
@@ -458,40 +413,5 @@ mod tests {
         assert_ne!(of("2001:db8:0:1::1"), of("2001:db8:0:2::1"));
         assert_ne!(of("fd00::1"), of("fd00::2"));
         assert_ne!(of("192.0.2.1"), of("192.0.2.2"));
-    }
-
-    #[tokio::test]
-    async fn listener_continues_after_failed_accepts() {
-        kvindex_testkit::test_clock::ignore_stalls();
-        let port = crate::ReservedPort::new().unwrap();
-        let listener = crate::listen(port.address()).unwrap();
-        let limiter = ConnectionLimiter::new("public", 8, NetMetrics::default());
-        // After a shutdown, each accept fails until the socket listens again.
-        SockRef::from(&listener)
-            .shutdown(std::net::Shutdown::Both)
-            .unwrap();
-        let began = tokio::time::Instant::now();
-        let accepted =
-            tokio::time::timeout(Duration::from_millis(300), limiter.accept(&listener)).await;
-        assert!(accepted.is_err());
-        let failures = limiter.metrics.accept_failures("public");
-        let most = began.elapsed().as_millis() / ACCEPT_RETRY_DELAY.as_millis() + 1;
-        assert!(
-            (1..=most).contains(&failures.into()),
-            "{failures} failures, at most {most} expected"
-        );
-        SockRef::from(&listener).listen(8).unwrap();
-        let address = listener.local_addr().unwrap();
-        let (client, accepted) =
-            tokio::join!(TcpStream::connect(address), limiter.accept(&listener));
-        assert_eq!(client.unwrap().local_addr().unwrap(), accepted.from);
-    }
-
-    #[test]
-    fn accept_errors_include_a_remedy() {
-        let of = |errno: Errno| remedy(&errno.into());
-        assert!(of(Errno::MFILE).contains("ulimit -n") && of(Errno::NFILE).contains("fs.file-max"));
-        assert!(of(Errno::NOMEM).contains("memory"));
-        assert_eq!(of(Errno::INVAL), "");
     }
 }

@@ -153,13 +153,6 @@ impl NetMetrics {
             .inc();
     }
 
-    #[cfg(test)]
-    pub(super) fn accept_failures(&self, listener: &'static str) -> u64 {
-        self.accept_failures
-            .get_or_create(&ListenerLabels { listener })
-            .get()
-    }
-
     pub(super) fn set_certificate_validity(
         &self,
         listener: &'static str,

@@ -1,6 +1,7 @@
 //! The HTTP server and client, with TLS and connection limits. A program that only subscribes to
 //! engines' events does not compile this module.
 
+mod accept;
 mod accept_queue;
 mod activity;
 mod allowance;
@@ -16,6 +17,9 @@ mod response_body;
 mod server;
 mod tls;
 
+pub use accept::{
+    ByteStream, ConnectionGate, HandshakeError, accept_connections, handshake, stopped,
+};
 pub use allowance::{MAX_OVERHEAD_BYTES, ReceivedBody};
 pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, next_chunk, read_body};
 pub use connector::ConnectionBudget;
@@ -23,15 +27,16 @@ pub use dropped_logs::{count_dropped_log_lines_with, register_dropped_log_lines}
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use origin::{HostCheck, has_foreign_origin};
+pub use protocol_detection::HttpVersion;
 pub use response_body::size_hint_with;
 pub use server::{
-    ByteStream, ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,
+    ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,
 };
 pub use tls::{
     CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_peer_certificate,
     examine_public_certificate,
 };
-pub use tls::{PublicTls, explain_tls_error, tls_provider};
+pub use tls::{PublicTls, explain_tls_error};
 pub use tokio_rustls::rustls::pki_types::ServerName;
 
 /// The style sheet that the status pages of node and gateway share.

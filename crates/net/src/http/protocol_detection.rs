@@ -21,8 +21,10 @@ pub(crate) enum ClientProtocol {
 
 /// The version of HTTP that a connection uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HttpVersion {
+pub enum HttpVersion {
+    /// HTTP/1.0 or 1.1.
     Http1,
+    /// HTTP/2.
     Http2,
 }
 

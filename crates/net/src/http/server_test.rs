@@ -173,18 +173,6 @@ impl Served {
 }
 
 #[tokio::test]
-async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
-    let listener = crate::listen("[::]:0".parse().unwrap()).unwrap();
-    let client = TcpStream::connect(("127.0.0.1", listener.local_addr().unwrap().port()))
-        .await
-        .unwrap();
-    let accepted = ConnectionLimiter::new("public", 1, NetMetrics::default())
-        .accept(&listener)
-        .await;
-    assert_eq!(accepted.from, client.local_addr().unwrap());
-}
-
-#[tokio::test]
 async fn wrong_protocol_gets_an_error() {
     let plain = open(10, Scheme::Http);
     let (answer, _) = plain.exchange(&[0x16, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await;

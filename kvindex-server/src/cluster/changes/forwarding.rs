@@ -207,7 +207,7 @@ impl Cluster {
                 events: Box::new(restricted.unwrap_or_else(|| events.clone())),
             })
             .await?;
-        Ok(publish_result(answer, &events)?)
+        Ok(publish_result(&answer, &events)?)
     }
 
     /// Changes the directory of nodes.

@@ -16,8 +16,12 @@ pub(crate) async fn addresses(peers: &[String]) -> BTreeSet<String> {
             found.insert(peer.clone());
             continue;
         };
-        match tokio::net::lookup_host(name).await {
-            Ok(addresses) => found.extend(addresses.map(|address| canonical(address).to_string())),
+        match kvindex_net::look_up_address(name).await {
+            Ok(addresses) => found.extend(
+                addresses
+                    .into_iter()
+                    .map(|address| canonical(address).to_string()),
+            ),
             Err(error) => tracing::debug!(name, %error, "DNS lookup of peers failed"),
         }
     }

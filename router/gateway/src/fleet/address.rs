@@ -1,19 +1,20 @@
 //! Turns the registered addresses of workers into addresses that requests can be sent to.
 
 use futures_util::{StreamExt, stream};
-use kvindex_net::{Host, HostPort};
+use kvindex_net::{Host, HostPort, look_up_address};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Time after which a host name is resolved again. Kubernetes DNS answers are valid for 5 to 30 s.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for a DNS lookup, and for a connection to one of its results.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of concurrent lookups. Each uses a thread.
-const MAX_LOOKUPS: usize = 16;
+/// Number of concurrent lookups: as many as the resolver runs for names that it does not know yet.
+/// Further ones would spend their time limit waiting.
+const MAX_LOOKUPS: usize = 6;
 
 /// The form of address that a sender needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,10 +109,10 @@ async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, Unusa
 /// Resolves a host name. If it has several addresses, prefers the first that accepts a connection,
 /// because engines often listen on only one address family.
 async fn resolve(name: &str, port: u16) -> Result<SocketAddr, UnusableAddress> {
-    let found = timeout(TIMEOUT, lookup_host((name, port)))
+    let found = timeout(TIMEOUT, look_up_address(&format!("{name}:{port}")))
         .await
         .map_err(|_| UnusableAddress::LookupTimedOut)?;
-    let mut found: Vec<_> = found.map_err(UnusableAddress::LookupFailed)?.collect();
+    let mut found = found.map_err(UnusableAddress::LookupFailed)?;
     found.sort();
     if found.len() > 1 {
         for address in &found {

@@ -4,16 +4,15 @@
 //! A probe never carries a client's credential, because that client's quota or permissions must not
 //! affect an engine's health.
 
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvindex_engines::EngineCall;
+use kvindex_engines::{EngineCall, read_api_key};
 use kvindex_net::Renewable;
-use kvindex_net::{MAX_CREDENTIAL_BYTES, read_text_file};
 use kvindex_resilience::Failure;
 use kvindex_resilience::{EngineKey, PROBE_TIMEOUT, Probe};
 use serde_json::json;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::time::timeout;
 
@@ -42,7 +41,8 @@ impl ProbeKey {
     /// # Errors
     /// If the file cannot be read, or is not a single line. The error begins with the path.
     pub fn from_file(path: PathBuf) -> Result<Self, String> {
-        let load = move || read_key(&path).map_err(|error| format!("{}: {error}", path.display()));
+        let load =
+            move || read_api_key(&path).map_err(|error| format!("{}: {error}", path.display()));
         Renewable::load(load).map(Self)
     }
 
@@ -57,15 +57,6 @@ impl ProbeKey {
     pub fn headers(&self) -> HeaderMap {
         self.0.last()
     }
-}
-
-fn read_key(path: &Path) -> Result<HeaderMap, String> {
-    let text = read_text_file(path, MAX_CREDENTIAL_BYTES).map_err(|error| error.to_string())?;
-    let key = Some(text.trim()).filter(|key| !key.is_empty());
-    let value = key.and_then(|key| HeaderValue::from_str(&format!("Bearer {key}")).ok());
-    let mut value = value.ok_or("must contain the key as one line of text")?;
-    value.set_sensitive(true);
-    Ok(HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
 }
 
 /// Sends the probes that the breakers request. Never returns.

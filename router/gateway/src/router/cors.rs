@@ -15,14 +15,15 @@ use axum::response::{IntoResponse, Response};
 use kvindex_net::{LogThrottle, has_foreign_origin};
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
+use tower::{Layer, ServiceExt};
+use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 use crate::refusal::{Refusal, RefusalReason};
 use crate::server::AllowedPage;
 
-/// The methods of the router's routes.
-const METHODS: &str = "GET, POST, DELETE";
-/// Seconds for which a browser may cache a preflight response, as with vLLM and SGLang.
-const MAX_AGE_SECONDS: u32 = 600;
+/// How long a browser may cache a preflight response, as with vLLM and SGLang.
+const MAX_AGE: Duration = Duration::from_secs(600);
 
 /// The origins of the web pages that may call the router, besides its own. The default is none.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,13 +71,12 @@ impl FromStr for AllowedOrigins {
 }
 
 impl AllowedOrigins {
-    /// Returns the value of `access-control-allow-origin`; `None` if the origin is not allowed.
-    fn grant(&self, origin: &HeaderValue) -> Option<HeaderValue> {
-        let Self::Listed(origins) = self else {
-            return Some(HeaderValue::from_static("*"));
-        };
+    fn contains(&self, origin: &HeaderValue) -> bool {
         let is_equal = |listed: &String| listed.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
-        origins.iter().any(is_equal).then(|| origin.clone())
+        match self {
+            Self::Any => true,
+            Self::Listed(origins) => origins.iter().any(is_equal),
+        }
     }
 }
 
@@ -84,13 +84,29 @@ impl AllowedOrigins {
 #[derive(Debug)]
 pub(super) struct OriginCheck {
     allowed: AllowedOrigins,
+    /// Answers preflights and adds the headers, for requests that were not refused.
+    cors: CorsLayer,
     refusals: LogThrottle,
 }
 
 impl OriginCheck {
     pub(super) fn new(allowed: AllowedOrigins) -> Self {
+        let granted = match allowed {
+            AllowedOrigins::Any => AllowOrigin::any(),
+            AllowedOrigins::Listed(_) => AllowOrigin::mirror_request(),
+        };
+        let cors = CorsLayer::new()
+            .allow_origin(granted)
+            .allow_methods([Method::GET, Method::POST, Method::DELETE])
+            // Repeat the requested header names, because `*` does not include `authorization`.
+            .allow_headers(AllowHeaders::mirror_request())
+            // Clients read `retry-after` and `x-request-id`.
+            .expose_headers(Any)
+            .max_age(MAX_AGE)
+            .vary([header::ORIGIN]);
         Self {
             allowed,
+            cors,
             refusals: LogThrottle::default(),
         }
     }
@@ -105,7 +121,8 @@ impl OriginCheck {
         let message = format!(
             "origin: {origin:?} may not call the router; its operator can add it to --allow-origins"
         );
-        Refusal::new(RefusalReason::OtherOrigin, message).into_response()
+        let refusal = Refusal::new(RefusalReason::OtherOrigin, message);
+        ([(header::VARY, "origin")], refusal).into_response()
     }
 }
 
@@ -135,46 +152,17 @@ pub(super) async fn answer(
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
         return next.run(request).await;
     };
-    let listed = check.allowed.grant(&origin);
-    let is_listed = listed.is_some();
-    let grant = listed.or_else(|| is_application(&origin).then(|| origin.clone()));
-    let is_preflight = request.method() == Method::OPTIONS
-        && request
-            .headers()
-            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let mut response = if grant.is_none() && has_foreign_origin(&request) {
-        check.refuse(&origin)
-    } else if is_preflight {
-        accept_preflight(request.headers())
-    } else {
-        if is_listed {
-            request.extensions_mut().insert(AllowedPage);
-        }
-        let mut response = next.run(request).await;
+    if check.allowed.contains(&origin) {
+        request.extensions_mut().insert(AllowedPage);
+    } else if !is_application(&origin) && has_foreign_origin(&request) {
+        return check.refuse(&origin);
+    }
+    let routes = next.map_response(|mut response: Response| {
         remove_cors_headers(response.headers_mut());
         response
-    };
-    let headers = response.headers_mut();
-    headers.append(header::VARY, HeaderValue::from_static("origin"));
-    if let Some(grant) = grant {
-        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, grant);
-        // Expose all response headers, because clients read `retry-after` and `x-request-id`.
-        let all = HeaderValue::from_static("*");
-        headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, all);
-    }
+    });
+    let Ok(response) = check.cors.layer(routes).oneshot(request).await;
     response
-}
-
-fn accept_preflight(asked: &HeaderMap) -> Response {
-    let mut headers = HeaderMap::new();
-    let methods = HeaderValue::from_static(METHODS);
-    headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
-    headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE_SECONDS.into());
-    // Repeat the requested header names, because `*` does not include `authorization`.
-    for names in asked.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS) {
-        headers.append(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
-    }
-    headers.into_response()
 }
 
 fn remove_cors_headers(headers: &mut HeaderMap) {

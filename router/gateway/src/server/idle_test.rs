@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::GatewayOptions;
 use crate::budget::{Budget, CLIENT_TIMEOUT};
-use crate::server::{Server, spawn_leased};
+use crate::server::{Server, leased};
 
 /// Envoy's default, the longest of common load balancers.
 const BALANCER_IDLE_TIME: Duration = Duration::from_secs(3600);
@@ -30,12 +30,12 @@ fn connect() -> DuplexStream {
     };
     let deadlines = server.clone();
     tokio::spawn(async move { deadlines.expire_leases().await });
-    spawn_leased(budget.lease(0), async move {
-        let stopping = watch::Sender::new(());
+    tokio::spawn(leased(budget.lease(0), async move {
+        let stopping = watch::Sender::new(false);
         server
             .serve_http(Box::new(socket), stopping.subscribe())
             .await;
-    });
+    }));
     client
 }
 

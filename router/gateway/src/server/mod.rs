@@ -11,12 +11,13 @@ use axum::Router as Routes;
 use axum::http::{HeaderMap, Request};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
-use kvindex_net::ByteStream;
+use kvindex_net::{ByteStream, ConnectionGate, Remote, accept_connections, handshake, stopped};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -61,8 +62,6 @@ const MAX_PENDING_RESETS: usize = 65_536;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between checks for expired leases.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Backoff after a failed accept. The usual cause, a lack of file descriptors, takes time to clear.
-const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Interval at which a new connection checks a full budget again. A refused request frees its
 /// memory in about this time.
 const FULL_BUDGET_INTERVAL: Duration = Duration::from_millis(1);
@@ -83,17 +82,19 @@ pub(crate) struct Server {
 impl Server {
     /// Serves until `shutdown` has resolved and the last response has ended.
     pub(crate) async fn serve(self, listener: TcpListener, shutdown: impl Future<Output = ()>) {
-        let stopping = watch::Sender::new(());
-        let serve = async {
-            tokio::select! {
-                () = self.accept(listener, &stopping) => {}
-                () = shutdown => {}
-            }
-            stopping.send_replace(());
-            stopping.closed().await;
+        let (stop, stopping) = watch::channel(false);
+        let gate = LeasingGate {
+            server: &self,
+            stopping: stopping.clone(),
+        };
+        let stop_at_shutdown = async {
+            shutdown.await;
+            stop.send_replace(true);
+            std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = serve => {}
+            () = accept_connections(listener, &gate, stopping) => {}
+            () = stop_at_shutdown => {}
             () = self.expire_leases() => {}
         }
     }
@@ -103,25 +104,6 @@ impl Server {
         loop {
             ticks.tick().await;
             self.budget.expire(Instant::now());
-        }
-    }
-
-    async fn accept(&self, listener: TcpListener, stopping: &watch::Sender<()>) {
-        loop {
-            match listener.accept().await {
-                Ok((socket, peer)) => {
-                    let lease = self.lease_connection().await;
-                    let connection = self
-                        .clone()
-                        .serve_socket(socket, peer, stopping.subscribe());
-                    spawn_leased(lease, connection);
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
-                Err(error) => {
-                    tracing::warn!(%error, "accepting connections failed; retrying in 1 s");
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            }
         }
     }
 
@@ -140,25 +122,27 @@ impl Server {
         self,
         socket: TcpStream,
         peer: SocketAddr,
-        mut stopping: watch::Receiver<()>,
+        mut stopping: watch::Receiver<bool>,
     ) {
         if socket.set_nodelay(true).is_err() || detect_vanished_client(&socket).is_err() {
             return; // already closed
         }
-        let Some(tls) = &self.tls else {
-            return self.serve_http(Box::new(socket), stopping).await;
+        let tls = self.tls.as_ref();
+        let start_tls = tls.map(|tls| |socket| tls.accept(socket));
+        let opening = handshake(socket, Remote::Client, start_tls, |error| {
+            tracing::debug!(%peer, %error, "refused connection");
+            tls.inspect(|tls| tls.warn_of_failure(peer, &error));
+        });
+        let opened = tokio::select! {
+            opened = opening => opened,
+            () = stopped(&mut stopping) => return,
         };
-        let accepted = tokio::select! {
-            accepted = tls.accept(socket) => accepted,
-            _ = stopping.changed() => return,
-        };
-        match accepted {
-            Ok(socket) => self.serve_http(Box::new(socket), stopping).await,
-            Err(error) => tls.log_failure(peer, &error),
+        if let Some((socket, _)) = opened {
+            self.serve_http(socket, stopping).await;
         }
     }
 
-    async fn serve_http(&self, socket: Box<dyn ByteStream>, mut stopping: watch::Receiver<()>) {
+    async fn serve_http(&self, socket: Box<dyn ByteStream>, mut stopping: watch::Receiver<bool>) {
         // Limit the fixed memory of one connection's streams to a quarter of the budget. A gateway
         // opens more connections as needed.
         let table = StreamTable::new(
@@ -175,7 +159,7 @@ impl Server {
         };
         let service = service_fn(move |request| respond(routes.clone(), request));
         let mut connection = pin!(http.serve_connection(TokioIo::new(socket), service));
-        let mut stop = pin!(stopping.changed());
+        let mut stop = pin!(stopped(&mut stopping));
         let mut is_stopping = false;
         let served = poll_fn(|context| {
             if !is_stopping && stop.as_mut().poll(context).is_ready() {
@@ -190,6 +174,30 @@ impl Server {
         if let Err(error) = served {
             tracing::debug!(%error, "client connection failed");
         }
+    }
+}
+
+/// Serves each connection once the budget can hold it.
+struct LeasingGate<'a> {
+    server: &'a Server,
+    stopping: watch::Receiver<bool>,
+}
+
+impl ConnectionGate for LeasingGate<'_> {
+    fn admit<'a>(
+        &'a self,
+        socket: TcpStream,
+        peer: SocketAddr,
+        _: &'a TcpListener,
+    ) -> BoxFuture<'a, Option<BoxFuture<'static, ()>>> {
+        Box::pin(async move {
+            let lease = self.server.lease_connection().await;
+            let connection = self
+                .server
+                .clone()
+                .serve_socket(socket, peer, self.stopping.clone());
+            Some(leased(lease, connection).boxed())
+        })
     }
 }
 
@@ -228,15 +236,16 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamS
     fn execute(&self, stream: F) {
         let lease = self.table.connection.stream(STREAM_BYTES);
         let slot = self.table.open();
-        spawn_leased(lease, stream.map(move |()| drop(slot)));
+        tokio::spawn(leased(lease, stream.map(move |()| drop(slot))));
     }
 }
 
-fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
+/// Returns a task that runs `work` until its lease ends.
+fn leased(lease: Lease, work: impl Future<Output = ()>) -> impl Future<Output = ()> {
     // Boxed, because each enclosing future would reserve its size again.
     let lease = Arc::new(lease);
     let work = Box::pin(work);
-    tokio::spawn(LEASE.scope(Arc::clone(&lease), async move {
+    LEASE.scope(Arc::clone(&lease), async move {
         let _ = lease.run(work).await;
         if let Some(end) = lease.end() {
             tracing::info!(
@@ -244,7 +253,7 @@ fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
                 "closed a connection or stream"
             );
         }
-    }));
+    })
 }
 
 /// Calls the handler. If the lease ends first, responds with a refusal that gives the reason.
@@ -291,12 +300,12 @@ mod tests {
             tls: None,
             budget: Arc::clone(&budget),
         };
-        spawn_leased(budget.lease(0), async move {
-            let stopping = watch::Sender::new(());
+        tokio::spawn(leased(budget.lease(0), async move {
+            let stopping = watch::Sender::new(false);
             server
                 .serve_http(Box::new(socket), stopping.subscribe())
                 .await;
-        });
+        }));
         client
             .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
             .await

@@ -3,10 +3,9 @@
 //! Such a gateway answers every request with status 500 and no reason, so the picker's log is where
 //! an operator finds the cause.
 
-use kvindex_net::LogThrottle;
-use std::io;
+use kvindex_net::{HandshakeError, LogThrottle};
 use std::net::SocketAddr;
-use tokio_rustls::rustls::{Error, InvalidMessage, PeerMisbehaved};
+use tokio_rustls::rustls::{Error, PeerMisbehaved};
 
 const INVALID_NAME: &str = "refused a gateway whose TLS server name is not a host name; Istio sends the name of its \
     cluster, outbound|PORT||HOST, unless the chart's EnvoyFilter is in the Gateway's namespace: set picker.istio=true, \
@@ -26,19 +25,19 @@ pub(crate) struct HandshakeLog {
 
 impl HandshakeLog {
     /// Logs the cause of a failed handshake, and its remedy.
-    pub(super) fn warn(&self, peer: SocketAddr, error: &io::Error) {
-        // Errors of the socket are normal: a TCP health check closes it without a handshake.
-        let Some(error) = error.get_ref().and_then(|cause| cause.downcast_ref()) else {
-            return;
-        };
+    pub(super) fn warn(&self, peer: SocketAddr, error: &HandshakeError) {
         let (throttle, message) = match error {
-            Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName) => {
-                (&self.invalid_name, INVALID_NAME)
+            HandshakeError::WrongProtocol(_) => (&self.plaintext, PLAINTEXT),
+            HandshakeError::Tls(error) => {
+                match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                    Some(Error::PeerMisbehaved(
+                        PeerMisbehaved::ServerNameMustContainOneHostName,
+                    )) => (&self.invalid_name, INVALID_NAME),
+                    Some(_) => (&self.other, OTHER),
+                    // Errors of the socket are normal, because a client may leave at any time.
+                    None => return,
+                }
             }
-            Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-                (&self.plaintext, PLAINTEXT)
-            }
-            _ => (&self.other, OTHER),
         };
         if throttle.is_due() {
             tracing::warn!(%peer, %error, "{message}");

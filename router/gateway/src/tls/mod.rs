@@ -2,9 +2,8 @@
 
 mod handshake_log;
 
-use kvindex_net::{ClientAuth, NetMetrics, PublicTls, Tasks, TlsFiles};
+use kvindex_net::{ClientAuth, HandshakeError, NetMetrics, PublicTls, Tasks, TlsFiles};
 use std::error::Error;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpStream;
@@ -81,9 +80,8 @@ impl Acceptor {
         }
     }
 
-    /// Logs the error of a handshake.
-    pub(crate) fn log_failure(&self, peer: SocketAddr, error: &io::Error) {
-        tracing::debug!(%peer, %error, "TLS handshake failed");
+    /// Warns of a failed handshake, if this acceptor has a log for that.
+    pub(crate) fn warn_of_failure(&self, peer: SocketAddr, error: &HandshakeError) {
         if let Some(log) = &self.failure_log {
             log.warn(peer, error);
         }

@@ -2,31 +2,19 @@
 //! other end of the connection.
 
 use std::error::Error;
-use std::io;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
 
-pub(super) const RECIPE: &str = r#"for an openssl command that makes a valid one, see "Create a certificate" in the security guide"#;
+use crate::tls_client::{CERTIFICATE_RECIPE as RECIPE, TlsCause};
 
 /// Returns an explanation if `error` or one of its causes is a TLS error.
 pub fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
-    let mut next = Some(error);
-    let mut texts = String::new();
-    while let Some(error) = next {
-        let inner = error
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::get_ref);
-        let inner = inner.map(|inner| inner as &(dyn Error + 'static));
-        let tls = error
-            .downcast_ref()
-            .or_else(|| inner.and_then(|inner| inner.downcast_ref()));
-        if let Some(tls) = tls {
-            return Some(describe(tls));
+    match TlsCause::find(error)? {
+        TlsCause::Failed(error) => Some(describe(&error)),
+        TlsCause::Required => {
+            Some("the peer requires TLS: set tls.peer_cert, tls.peer_key and tls.peer_ca".into())
         }
-        texts.push_str(&error.to_string());
-        // `io::Error::source` skips the inner error itself.
-        next = inner.or_else(|| error.source());
+        TlsCause::Closed => None,
     }
-    describe_from_text(&texts)
 }
 
 fn describe(error: &rustls::Error) -> String {
@@ -57,26 +45,6 @@ fn describe(error: &rustls::Error) -> String {
         }
         other => format!("TLS: {other}"),
     }
-}
-
-/// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the
-/// connection.
-fn describe_from_text(texts: &str) -> Option<String> {
-    if texts.contains("minimum requirements") {
-        return Some(
-            "the peer requires TLS: set tls.peer_cert, tls.peer_key and tls.peer_ca".into(),
-        );
-    }
-    let alerts = [
-        ("CertificateRequired", AlertDescription::CertificateRequired),
-        ("UnknownCA", AlertDescription::UnknownCA),
-        ("CertificateExpired", AlertDescription::CertificateExpired),
-        ("BadCertificate", AlertDescription::BadCertificate),
-    ];
-    let found = alerts
-        .iter()
-        .find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
-    found.map(|(_, alert)| describe(&rustls::Error::AlertReceived(*alert)))
 }
 
 fn describe_certificate_error(error: &CertificateError) -> String {

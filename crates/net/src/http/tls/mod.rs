@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName, UnixTime};
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
@@ -20,6 +19,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::metrics::NetMetrics;
 use crate::address::HostPort;
+use crate::tls_client::{CERTIFICATE_RECIPE, TlsClient, tls_provider};
 pub use explain::explain_tls_error;
 use files::{KeyMaterial, PemContents};
 pub use files::{TlsError, TlsFile, TlsFiles};
@@ -62,16 +62,6 @@ pub(crate) const HANDSHAKE: u8 = 0x16;
 const PUBLIC_ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 const PEER_ALPN: [&[u8]; 1] = [b"h2"];
 
-/// Returns the cryptography for all TLS configurations. Pass it explicitly, because another library
-/// may set the process-wide default.
-#[allow(
-    deprecated,
-    reason = "ring has no post-quantum key exchange; see decision 0015"
-)]
-pub fn tls_provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
-
 /// Loads the certificate of the public listener like a node does at start, and returns its
 /// validity period.
 ///
@@ -101,7 +91,7 @@ fn unix_time(seconds: i64) -> SystemTime {
 
 /// TLS of the public and the metrics listener.
 #[derive(Debug, Clone)]
-pub struct PublicTls(Arc<Reloadable<ListenerConfigs>>);
+pub struct PublicTls(Reloadable<ListenerConfigs>);
 
 #[derive(Debug)]
 struct ListenerConfigs {
@@ -120,19 +110,19 @@ impl PublicTls {
         metrics: &NetMetrics,
     ) -> Result<(Self, CertificateReload), TlsError> {
         let build = move |contents: &PemContents| listener_configs(contents, auth);
-        let (configs, reload) = Reloadable::load("public", files, metrics, build)?;
+        let (configs, reload) = reload::load("public", files, metrics, build)?;
         Ok((Self(configs), reload))
     }
 
     /// Returns the acceptor for the next connection to the public listener.
     pub fn public(&self) -> TlsAcceptor {
-        TlsAcceptor::from(Arc::clone(&self.0.current().public))
+        TlsAcceptor::from(Arc::clone(&self.0.last().settings.public))
     }
 
     /// Returns the acceptor for the next connection to the metrics listener. It never requires a
     /// certificate, because probes and scrapers often have none.
     pub fn metrics(&self) -> TlsAcceptor {
-        TlsAcceptor::from(Arc::clone(&self.0.current().metrics))
+        TlsAcceptor::from(Arc::clone(&self.0.last().settings.metrics))
     }
 }
 
@@ -184,17 +174,16 @@ fn describe_key_error(error: &rustls::Error) -> String {
         rustls::Error::InconsistentKeys(_) => {
             "the private key does not belong to this certificate".into()
         }
-        other => format!(
-            "the certificate and its key cannot be used ({other}); {}",
-            explain::RECIPE
-        ),
+        other => {
+            format!("the certificate and its key cannot be used ({other}); {CERTIFICATE_RECIPE}")
+        }
     }
 }
 
 /// TLS of links between nodes, for both ends.
 #[derive(Debug, Clone)]
 pub struct PeerTls {
-    configs: Arc<Reloadable<PeerConfigs>>,
+    configs: Reloadable<PeerConfigs>,
     /// Name that every peer's certificate must contain, instead of its address.
     name: Option<ServerName<'static>>,
 }
@@ -216,7 +205,7 @@ impl PeerTls {
         metrics: &NetMetrics,
     ) -> Result<(Self, CertificateReload), TlsError> {
         let name = name.map(server_name).transpose()?;
-        let (configs, reload) = Reloadable::load("peer", files, metrics, peer_configs)?;
+        let (configs, reload) = reload::load("peer", files, metrics, peer_configs)?;
         Ok((Self { configs, name }, reload))
     }
 
@@ -232,7 +221,7 @@ impl PeerTls {
             None => expected_name(address)
                 .ok_or_else(|| io::Error::other(format!("{address} has no host name to verify")))?,
         };
-        let connector = TlsConnector::from(Arc::clone(&self.configs.current().client));
+        let connector = TlsConnector::from(Arc::clone(&self.configs.last().settings.client));
         connector.connect(name, stream).await
     }
 
@@ -241,7 +230,7 @@ impl PeerTls {
         &self,
         stream: TcpStream,
     ) -> io::Result<server::TlsStream<TcpStream>> {
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.configs.current().server));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.configs.last().settings.server));
         let stream = acceptor.accept(stream).await?;
         if let Some(name) = &self.name {
             let presented = stream
@@ -269,21 +258,15 @@ fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, Range<i64>), Tls
             "{ca} does not accept this certificate ({error}), so other nodes would not either; it must be signed by that CA, for serverAuth and clientAuth"
         ))
     })?;
-    let builder =
-        ClientConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
-    let mut client = builder
-        .with_root_certificates(roots)
-        .with_client_auth_cert(material.chain.clone(), material.key.clone_key())
+    let client = TlsClient {
+        authorities: Some(roots),
+        identity: Some((material.chain.clone(), material.key.clone_key())),
+        protocols: &PEER_ALPN,
+    };
+    let client = client
+        .build()
         .map_err(|error| contents.cert_file().error(describe_key_error(&error)))?;
-    client.alpn_protocols = PEER_ALPN.iter().map(|protocol| protocol.to_vec()).collect();
-    Ok((
-        PeerConfigs {
-            server,
-            client: Arc::new(client),
-        },
-        material.validity,
-    ))
+    Ok((PeerConfigs { server, client }, material.validity))
 }
 
 /// Verifies the issuer and the usages of this node's certificate, for both ends of a link. Otherwise

@@ -1,81 +1,66 @@
 //! Reloads certificates while the node runs. New connections use a valid new certificate; an
 //! invalid one is rejected and the old one kept.
 
-use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::files::{PemContents, TlsError, TlsFiles};
-use crate::file_watcher::FileWatcher;
 use crate::http::metrics::NetMetrics;
+use crate::renewable::{Renewable, Renewal};
 
 /// Reloads certificates when their files change. The caller must run it. It never returns; drop it
 /// to stop.
 pub type CertificateReload = BoxFuture<'static, ()>;
 
-/// TLS settings built from certificate files, which are reloaded.
-#[derive(Debug)]
-pub(super) struct Reloadable<T>(ArcSwap<T>);
+/// TLS settings that follow their files.
+pub(super) type Reloadable<T> = Renewable<Arc<Loaded<T>>>;
 
-impl<T: Send + Sync + 'static> Reloadable<T> {
-    /// Loads the files. `build` creates the TLS settings, and returns them with the certificate's
-    /// validity period.
-    pub(super) fn load(
-        listener: &'static str,
-        files: &TlsFiles,
-        metrics: &NetMetrics,
-        build: impl Fn(&PemContents) -> Result<(T, Range<i64>), TlsError> + Send + Sync + 'static,
-    ) -> Result<(Arc<Self>, CertificateReload), TlsError> {
-        let mut in_use = files.read()?;
-        let (configs, validity) = build(&in_use)?;
-        metrics.set_certificate_validity(listener, validity);
-        let current = Arc::new(Self(ArcSwap::from_pointee(configs)));
-        let shared = Arc::clone(&current);
-        let files = files.clone();
-        let metrics = metrics.clone();
-        let reload = Box::pin(async move {
-            let mut watcher = FileWatcher::new(Ok(in_use.clone()), move || files.read());
-            // Last error that was logged, so that it is not logged again at each read of the files,
-            // every two seconds.
-            let mut last_error = None;
-            let file = format!("{listener}_certificate");
-            loop {
-                let found = watcher.changed().await;
-                if found.as_ref() == Ok(&in_use) {
-                    metrics.refused_files().remove(&file);
-                    last_error = None;
-                    continue;
-                }
-                match found.and_then(|contents| Ok((build(&contents)?, contents))) {
-                    Ok(((configs, validity), contents)) => {
-                        shared.0.store(Arc::new(configs));
-                        metrics.set_certificate_validity(listener, validity);
-                        metrics.refused_files().remove(&file);
-                        metrics.reload_taken(listener);
-                        tracing::info!(listener, "new certificate loaded");
-                        in_use = contents;
-                        last_error = None;
-                    }
-                    Err(error) => {
-                        // Retry even if the files do not change, because the certificate's validity
-                        // may begin later.
-                        watcher.invalidate();
-                        if last_error.as_ref() != Some(&error) {
-                            metrics.refused_files().insert(&file);
-                            metrics.reload_refused(listener);
-                            tracing::error!(listener, %error, "new certificate rejected; keeping the old one");
-                            last_error = Some(error);
-                        }
-                    }
-                }
+/// TLS settings, and the contents of the files from which they were built.
+pub(super) struct Loaded<T> {
+    pub(super) settings: T,
+    contents: PemContents,
+}
+
+/// Loads the files. `build` creates the TLS settings, and returns them with the certificate's
+/// validity period.
+pub(super) fn load<T: Send + Sync + 'static>(
+    listener: &'static str,
+    files: &TlsFiles,
+    metrics: &NetMetrics,
+    build: impl Fn(&PemContents) -> Result<(T, Range<i64>), TlsError> + Send + Sync + 'static,
+) -> Result<(Reloadable<T>, CertificateReload), TlsError> {
+    let validity_metrics = metrics.clone();
+    let build = move |contents: PemContents| {
+        let (settings, validity) = build(&contents)?;
+        validity_metrics.set_certificate_validity(listener, validity);
+        Ok::<_, TlsError>(Arc::new(Loaded { settings, contents }))
+    };
+    let files = files.clone();
+    // Rejected files are built again at each read, because a certificate's validity may begin later.
+    let certificate = Renewable::with_updates(build(files.read()?)?, move |in_use| {
+        let contents = files.read()?;
+        (contents != in_use.contents)
+            .then(|| build(contents))
+            .transpose()
+    });
+    let metrics = metrics.clone();
+    let file = format!("{listener}_certificate");
+    let reload = certificate
+        .clone()
+        .watch_with(move |renewal| match renewal {
+            Renewal::Unchanged => metrics.refused_files().remove(&file),
+            Renewal::Replaced => {
+                metrics.refused_files().remove(&file);
+                metrics.reload_taken(listener);
+                tracing::info!(listener, "new certificate loaded");
             }
+            Renewal::Refused(error) => {
+                metrics.refused_files().insert(&file);
+                metrics.reload_refused(listener);
+                tracing::error!(listener, %error, "new certificate rejected; keeping the old one");
+            }
+            Renewal::StillRefused => {}
         });
-        Ok((current, reload))
-    }
-
-    /// Returns the current settings.
-    pub(super) fn current(&self) -> Arc<T> {
-        self.0.load_full()
-    }
+    Ok((certificate, Box::pin(reload)))
 }
