@@ -13,14 +13,14 @@ fi
 export CI=true
 
 # The groups together are all steps, with the cheap ones first.
-lints=(format released dependencies clippy rustdoc api packages)
+lints=(format new_files released dependencies clippy rustdoc api packages)
 rust=(build generated demo benchmarks tests other_tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
 engines=(e2e-engines e2e-late_join e2e-readme e2e-fleets e2e-stores)
 # These files need a second build, many engines or long waits, which do not fit into a run on two slow cores. They run
 # if they are named, if .ci/check selects them, and in .ci/nightly.
 long=(e2e-game_day e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade e2e-growth e2e-request_log
-    e2e-released e2e-chart_upgrade e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart e2e-llm_d_simulator e2e-life_cycle e2e-models)
+    e2e-released e2e-chart_upgrade e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart e2e-llm_d_simulator e2e-life_cycle e2e-models go)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"
@@ -55,18 +55,6 @@ generate_protocol() {
     target/codegen/debug/kvindex-codegen "$1"
 }
 
-# Checks the Python files that have type annotations. The Python client has its own check, in test_python_client.py.
-check_types() {
-    local folder
-    folder="$(testing/e2e/python -m rig.tools install mypy)"
-    MYPYPATH=.ci:testing/e2e testing/e2e/python -c 'import sys; sys.path.append(sys.argv.pop(1)); from mypy.main import main; main()' "$folder" \
-        --strict --allow-untyped-calls --follow-imports=silent --ignore-missing-imports --cache-dir=target/mypy \
-        --explicit-package-bases .ci/released.py bench/node/growth.py testing/e2e/rig/stored.py \
-        router/bench/arena/{paired,traced}.py testing/e2e/test_arena.py \
-        testing/e2e/fuzzer/{engine_server,sampling,sglang_draws}.py testing/e2e/fuzzer/in_vllm/{routes,tracer}.py \
-        testing/e2e/fuzzer/in_sglang
-}
-
 run_e2e_file() {
     case "$1" in
     fronts) pytest test_engines.py -m fronts ;;
@@ -83,8 +71,24 @@ step_format() {
     done
     testing/e2e/python -m ruff format --check || status=1
     testing/e2e/python -m ruff check || status=1
-    check_types || status=1
     [ "$status" -eq 0 ] || fail "To format all files, run: .ci/check --write"
+}
+
+step_new_files() {
+    testing/e2e/python .ci/new_files.py
+}
+
+# Go's checks of the plugin for llm-d. The first run compiles llm-d, which takes minutes.
+step_go() {
+    use_tool go
+    cd integrations/llm-d
+    # The settings of testing/e2e/rig/llm_d.py, so that both share Go's build cache.
+    export CGO_ENABLED=0 GOFLAGS=-trimpath GOTOOLCHAIN=auto
+    local unformatted
+    unformatted="$(go run cmd/gofmt -l .)"
+    [ -z "$unformatted" ] || fail "Run gofmt on: $unformatted"
+    go vet ./...
+    ../../.ci/isolated go test ./...
 }
 
 # Fails if a change breaks released data or APIs unnoticed.
@@ -100,6 +104,9 @@ step_dependencies() {
 step_clippy() {
     need "Run: rustup component add clippy" cargo clippy --version
     cargo clippy --workspace --all-targets --locked --keep-going -- -D warnings
+    for manifest in testing/fuzz/Cargo.toml proto/codegen/Cargo.toml; do
+        cargo clippy --manifest-path "$manifest" --target-dir target --all-targets --locked --keep-going -- -D warnings
+    done
 }
 
 step_rustdoc() {

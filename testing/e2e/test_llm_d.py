@@ -157,13 +157,6 @@ def addresses(engines):
     return [engine.address for engine in engines]
 
 
-@pytest.mark.needs(llm_d.SOURCES)
-def test_the_module_passes_gos_checks():
-    assert not llm_d.go("run", "cmd/gofmt", "-l", ".")
-    llm_d.go("vet", "./...")
-    llm_d.go("test", "./...")
-
-
 @needs_engines
 @pytest.mark.parametrize(
     ("first", "second", "is_hit"),

@@ -302,6 +302,7 @@ LLM_D_SIMULATOR = Provided("SIM", "the path of llm-d-inference-sim")
 # The program that defines version 1 of the stored data.
 RELEASED = EarlierBuild("released", commit="fcec599d")
 
+BIOME = Tool("biome", conda=("biome=2.4",))
 BUF = Tool("buf", conda=("buf=1.66",))
 CARGO_DENY = Tool("cargo-deny", conda=("cargo-deny=0.19",))
 NETWORK = Tool("network", debian=("iproute2", "nftables"))
@@ -404,6 +405,7 @@ SCHEMATHESIS = Tool(
 )
 # What the commands in the documentation need.
 SHELL = Tool("shell", conda=("curl", "grpcurl", "jq"))
+SHELLCHECK = Tool("shellcheck", conda=("shellcheck=0.11",))
 COMPOSE = Tool("compose", conda=("docker-compose",))
 SYSTEMD = Tool("systemd", debian=("systemd", "libsystemd-shared"))
 # The oldest and the newest libraries that the Python client supports.
