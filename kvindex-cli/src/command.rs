@@ -54,7 +54,6 @@ pub(crate) enum Command {
     /// conversations on simulated engines.
     Demo(demo::DemoArgs),
     /// Show how much of a prompt each worker has cached
-    #[command(alias = "query")]
     Match(Box<ask::MatchArgs>),
     /// Show why a prompt misses: where each worker's match ends, and why
     ///

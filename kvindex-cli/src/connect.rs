@@ -24,7 +24,6 @@ pub(crate) struct ServerArgs {
     /// Node to query, or comma-separated nodes of one cluster [default: http://127.0.0.1:9590]
     #[arg(
         long,
-        alias = "index",
         value_name = "ADDR",
         env = "KVINDEX_SERVER",
         help_heading = "Server"

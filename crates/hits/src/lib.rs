@@ -22,6 +22,7 @@ mod counts;
 mod curve;
 mod engines;
 mod history;
+mod loss_advice;
 mod losses;
 mod matches;
 mod messages;

@@ -50,7 +50,6 @@ pub struct Machine {
 struct SnapshotHeader {
     version: Version,
     workers: Vec<RegisteredWorker>,
-    #[serde(default)]
     directory: Option<Directory>,
 }
 

@@ -40,7 +40,6 @@ pub struct RegisteredWorker {
     pub since: u64,
     /// Log index of the change that registered the worker; the prefix index stores the same number.
     /// Events of another registration of the worker are ignored.
-    #[serde(default)]
     pub registration: Registration,
     /// Whether routers must send no new requests to the worker. A changed definition keeps this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

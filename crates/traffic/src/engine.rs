@@ -15,7 +15,6 @@ pub struct EngineSums {
     /// Requests that ended with an error for the client.
     pub errors: u64,
     /// Requests that it has rejected, and that another engine has then served.
-    #[serde(default)]
     pub rejected: u64,
     /// Prompt tokens according to the engine's own counters.
     pub tokens: TokenSums,

@@ -15,7 +15,6 @@ pub(super) struct SimulatedEngineArgs {
     /// Node to register at
     #[arg(
         long,
-        alias = "index",
         env = "KVINDEX_SERVER",
         value_name = "ADDR",
         default_value = "http://127.0.0.1:9590"

@@ -98,7 +98,7 @@ pub(crate) struct GatewayArgs {
     #[arg(long)]
     explain_headers: bool,
     /// Memory for connections, requests and unread responses; when it is full, new requests get 429
-    #[arg(long, alias = "max-held", value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
     memory_budget: usize,
     /// TLS certificate for --listen, in PEM format; reloaded when it changes [default: no TLS for
     /// the router, self-signed for the picker]

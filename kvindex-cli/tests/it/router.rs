@@ -20,7 +20,7 @@ const END_OF_STREAM: &str = "data: [DONE]\n\n";
 /// Starts `kvindex router`, and waits until it knows the engines.
 async fn start_router(stage: &Testbed, index: &str, drain: &str) -> ServerProcess {
     let mut command = kvindex(&["router", "--listen", "127.0.0.1:0"]);
-    let router = KVINDEX.start_server(command.args(["--index", index, "--drain", drain]));
+    let router = KVINDEX.start_server(command.args(["--server", index, "--drain", drain]));
     wait::until("the router serves", async || {
         let response = chat(&router, stage, 1).try_send().await;
         wait::equal(response.map(|response| response.status), Ok(200))
@@ -77,7 +77,7 @@ async fn router_serves_tls_and_reloads_its_certificate() {
     let first_ca = Authority::new("first");
     let files = Files::with_certificate(&first_ca.sign(&["127.0.0.1"]), &first_ca);
     let mut command = kvindex(&["router", "--listen", "127.0.0.1:0"]);
-    command.args(["--index", &stage.index_url().unwrap()]);
+    command.args(["--server", &stage.index_url().unwrap()]);
     command.args(["--tls-cert", &files.text("cert.pem")]);
     command.args(["--tls-key", &files.text("key.pem")]);
     let router = KVINDEX.start_server(&mut command);

@@ -14,7 +14,6 @@ pub struct EngineScrape {
     pub kv_usage: Option<f64>,
     /// The prompt tokens that the engine has pulled from peers since its start. With several ranks,
     /// their sum.
-    #[serde(default)]
     pub pulled_tokens: Option<u64>,
 }
 

@@ -1,5 +1,10 @@
 //! Tests of the queue under simulated loads, and of tasks that wait in it.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
+
 use super::*;
 use futures_util::FutureExt;
 use futures_util::future::join_all;

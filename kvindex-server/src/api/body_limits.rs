@@ -33,6 +33,7 @@ pub(super) fn discard(body: Body, max_bytes: usize, limit: Duration) {
     if body.is_end_stream() {
         return;
     }
+    #[allow(clippy::disallowed_methods, reason = "it only discards a body")]
     tokio::spawn(timeout(limit, async move {
         let mut chunks = body.into_data_stream();
         let mut received = 0;

@@ -473,6 +473,7 @@ impl Api {
         let cluster = Arc::clone(&self.cluster);
         // Register in a separate task, because the tenant's registration lock must be held until
         // the worker counts toward `max_workers`, even if the caller disconnects.
+        #[allow(clippy::disallowed_methods, reason = "the caller sees a failure")]
         let registered = tokio::spawn(async move {
             let _guard = guard;
             cluster

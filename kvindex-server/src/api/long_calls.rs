@@ -47,6 +47,10 @@ async fn until_woken() {
 }
 
 #[cfg(test)]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
 mod tests {
     use super::*;
     use crate::access::Caller;

@@ -175,6 +175,7 @@ impl Api {
         let mut watcher = self.node.watch_tenants(caller.tenants());
         let mut client = StreamCaller::new(self, caller.clone());
         let mut stopping = self.stopping.clone();
+        #[allow(clippy::disallowed_methods, reason = "the caller sees its stream end")]
         tokio::spawn(async move {
             let open = open;
             let mut cut_off = pin!(until_cut_off(Arc::clone(&client.api)));

@@ -12,7 +12,7 @@
 //! | `streams/` | proposes the engines' events |
 //! | `leadership/` | chooses each shard's leader, and hands the shard over |
 //! | `peers/` | calls other nodes |
-//! | `state/` | applies the logs, and owns the data directory |
+//! | `state/` | connects the logs to the replicated state, and owns the data directory |
 //!
 //! `dispatch.rs` passes each request of another node to its folder, `readiness.rs` decides
 //! whether this node is ready, and `freezes.rs` lets it catch up after its process was frozen.

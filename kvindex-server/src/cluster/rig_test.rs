@@ -1,5 +1,10 @@
 //! Runs whole nodes in tests with a paused clock. Disks can be slow, and messages can be lost.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 

@@ -254,6 +254,10 @@ impl Master {
 }
 
 #[cfg(test)]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
 mod tests {
     use super::*;
     use kvindex_testkit::wait;

@@ -189,14 +189,10 @@ pub(crate) struct RequestTerms {
     pub(crate) request_priority: i64,
     pub(crate) request_priority_crosses_flows: bool,
     pub(crate) is_sheddable: bool,
-    #[serde(default)]
     pub(crate) is_outranked: bool,
-    #[serde(default)]
     pub(crate) needs_admission: bool,
     pub(crate) queue_timeout: Duration,
-    #[serde(default)]
     pub(crate) age: Duration,
-    #[serde(default)]
     pub(crate) at_deadline: DeadlineAction,
     pub(crate) is_streamed: bool,
     pub(crate) always_split: bool,

@@ -264,7 +264,6 @@ fn describe_step(fleet: &ModelFleet, step: &Step<&Target>) -> v1::ReservedStep {
 }
 
 /// Converts the reason for a decision to the protocol's.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn schedule_reason(reason: Reason) -> v1::ScheduleReason {
     match reason {
         Reason::BestMatch => v1::ScheduleReason::BestMatch,
@@ -277,7 +276,6 @@ pub(crate) fn schedule_reason(reason: Reason) -> v1::ScheduleReason {
         Reason::Pull => v1::ScheduleReason::Pull,
         // Only a gateway's own scheduler gives this reason.
         Reason::ConversationHash => v1::ScheduleReason::Unspecified,
-        _ => v1::ScheduleReason::Unspecified,
     }
 }
 

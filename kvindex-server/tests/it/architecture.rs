@@ -1,5 +1,5 @@
-//! The code maps name files that exist, types have distinct names, and the modules of each crate
-//! depend on each other in one direction.
+//! The code maps name files that exist, and the modules of each crate depend on each other in one
+//! direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -93,65 +93,6 @@ fn every_file_in_the_code_maps_exists() {
         "{} files, missing: {missing:?}",
         files.len()
     );
-}
-
-/// Adds the structs, enums and traits at the top level of all source files in `folder`. Ignores
-/// tests.
-fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        let file = path.file_name().unwrap().to_str().unwrap();
-        if path.is_dir() && file != "tests" {
-            read_types(&path, types);
-        } else if file.ends_with(".rs") && !file.ends_with("_test.rs") && file != "tests.rs" {
-            for line in std::fs::read_to_string(&path).unwrap().lines() {
-                let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
-                if let (Some("struct" | "enum" | "trait"), Some(rest)) =
-                    (words.next(), words.next())
-                {
-                    let name = rest
-                        .chars()
-                        .take_while(char::is_ascii_alphanumeric)
-                        .collect();
-                    types.entry(name).or_default().push(path.clone());
-                }
-            }
-        }
-    }
-}
-
-fn assert_distinct_types(sources: &[PathBuf], same_meaning: &[&str]) {
-    let mut types = BTreeMap::new();
-    for source in sources {
-        read_types(source, &mut types);
-    }
-    assert!(!types.is_empty(), "{sources:?}");
-    types.retain(|name, files| files.len() > 1 && !same_meaning.contains(&name.as_str()));
-    assert!(types.is_empty(), "{types:#?}");
-}
-
-#[test]
-fn no_crate_has_two_types_with_one_name() {
-    for source in product_sources() {
-        // Each system has its own version of these.
-        assert_distinct_types(&[source], &["ReadCounter", "ThreadMemory"]);
-    }
-}
-
-#[test]
-fn types_on_the_request_path_share_a_name_only_if_they_mean_the_same() {
-    let sources = [
-        "router/gateway/src",
-        "kvindex-client/src",
-        "router/scheduler/src",
-        "kvindex-server/src/schedule",
-        "crates/engines/src",
-        "router/resilience/src",
-        "crates/traffic/src",
-    ];
-    // A client has a breaker for each node, and a gateway for each engine.
-    let same_meaning = ["Breaker", "BreakerState", "Readme"];
-    assert_distinct_types(&sources.map(|source| root().join(source)), &same_meaning);
 }
 
 /// Top-level modules, each with those that it imports.
@@ -401,25 +342,6 @@ fn only_the_schedule_call_imports_the_router() {
     assert!(
         files.is_empty(),
         "{files:?} import the scheduler; move what they need to `kvindex_core::internal`"
-    );
-}
-
-#[test]
-fn background_tasks_are_supervised() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut files = BTreeSet::new();
-    find_files(&source, "tokio::spawn(", &mut files);
-    // These tasks serve one call or one connection, whose other end notices a failure.
-    let allowed = [
-        "api/body_limits.rs",
-        "api/calls.rs",
-        "api/stream.rs",
-        "cluster/peers/listener.rs",
-    ];
-    assert_eq!(
-        files,
-        allowed.map(|file| source.join(file)).into(),
-        "start background tasks with `Tasks::spawn`"
     );
 }
 

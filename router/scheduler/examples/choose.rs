@@ -14,7 +14,10 @@ fn main() -> Result<(), NoEngine> {
     let warm = scheduler.add_engine(now);
     let candidates: Candidates = [cold, warm].map(Candidate::new).into_iter().collect();
     let matches: Matches = [(warm, Cached::on_device(900))].into_iter().collect();
-    let offer = Offer::new(Arc::new(candidates)).with_matches(matches);
+    let offer = Offer {
+        matches,
+        ..Offer::new(Arc::new(candidates))
+    };
     let id = RequestId(1);
     let submission = scheduler.submit(now, id, Request::matched(1000), offer)?;
     let Some(Decision::Assigned(assignment)) = submission.decision() else {

@@ -34,7 +34,6 @@ impl Submission {
 /// Send a request only if it is `Assigned`, and treat a variant that you do not know as a refusal.
 #[derive(Debug, Clone, PartialEq)]
 #[must_use = "an assigned request counts as load until it is finished"]
-#[non_exhaustive]
 pub enum Decision {
     /// The request's engines are reserved.
     Assigned(Assignment),
@@ -42,7 +41,6 @@ pub enum Decision {
     /// dropped under load) and would wait long, if it has reached a deadline that requires refusal,
     /// or if it may run only once its conversation fits into a cache, but does not fit and cannot
     /// wait.
-    #[non_exhaustive]
     Refused {
         /// Estimated time until the engines are less loaded.
         retry_after: Duration,
@@ -51,7 +49,6 @@ pub enum Decision {
 
 /// The engines that are reserved for a request.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Assignment {
     /// The steps that serve the request. If an engine pulls (fetches) a cached prefix from another
     /// engine, that source is not reserved.
@@ -63,13 +60,12 @@ pub struct Assignment {
     pub best_match: u32,
     /// Why the engine that computes the prompt was chosen.
     pub reason: Reason,
-    /// How long the request has waited in the queue, including its [age](crate::Request::with_age).
+    /// How long the request has waited in the queue, including its [age](crate::Request::age).
     pub waited: Duration,
 }
 
 /// A chosen engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Target {
     /// The engine.
     pub engine: EngineId,
@@ -83,7 +79,6 @@ pub struct Target {
 
 /// The engines that a request is placed on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Placement {
     /// The steps that serve the request.
     pub plan: Plan<EngineId>,
@@ -99,13 +94,6 @@ impl Placement {
             plan,
             cached: Cached::default(),
         }
-    }
-
-    /// Sets the match at the engine that computes the prompt.
-    #[must_use]
-    pub fn with_cached(mut self, cached: Cached) -> Self {
-        self.cached = cached;
-        self
     }
 
     pub(crate) fn engines(&self) -> impl Iterator<Item = EngineId> {
@@ -143,7 +131,6 @@ impl Assignment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "snake_case")]
-#[non_exhaustive]
 pub enum Reason {
     /// The engine has the best match: no other engine has less of the prompt to compute or load.
     BestMatch,

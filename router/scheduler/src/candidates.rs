@@ -10,7 +10,6 @@ use crate::pulls::HostPrefixes;
 
 /// The engines that may serve one request, and how much of its prompt each has cached.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Offer {
     /// The engines. Many requests share this value.
     pub candidates: Arc<Candidates>,
@@ -22,7 +21,8 @@ pub struct Offer {
     /// these, the scheduler also assumes that the prompts it sent there are cached.
     pub unseen_caches: EngineSet,
     /// The prefixes on the engines' host tiers, which the chosen engine could pull (fetch) instead
-    /// of computing them. They may be on engines that are not candidates.
+    /// of computing them. They may be on engines that are not candidates. Set them only if you can
+    /// carry out a pull. A request with a LoRA adapter never pulls.
     pub host_prefixes: HostPrefixes,
 }
 
@@ -38,42 +38,10 @@ impl Offer {
             host_prefixes: HostPrefixes::default(),
         }
     }
-
-    /// Sets the candidates that this request must not use, such as one that has just failed it.
-    #[must_use]
-    pub fn with_excluded(mut self, engines: EngineSet) -> Self {
-        self.excluded = engines;
-        self
-    }
-
-    /// Sets how much of the prompt each engine has cached.
-    #[must_use]
-    pub fn with_matches(mut self, matches: Matches) -> Self {
-        self.matches = matches;
-        self
-    }
-
-    /// Sets the engines whose caches the index cannot see. Prompts sent to them count as cached
-    /// even without a match.
-    #[must_use]
-    pub fn with_unseen_caches(mut self, engines: EngineSet) -> Self {
-        self.unseen_caches = engines;
-        self
-    }
-
-    /// Sets how much of the prompt each engine has on its host tier (CPU memory). Call this only if
-    /// you can carry out a pull: without these lengths, the scheduler plans no pull. A request with
-    /// a LoRA adapter never pulls.
-    #[must_use]
-    pub fn with_host_prefixes(mut self, prefixes: HostPrefixes) -> Self {
-        self.host_prefixes = prefixes;
-        self
-    }
 }
 
 /// An engine that may serve requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Candidate {
     /// The engine.
     pub engine: EngineId,
@@ -98,27 +66,6 @@ impl Candidate {
             class: 0,
         }
     }
-
-    /// Sets the part of a request that the engine handles.
-    #[must_use]
-    pub fn with_role(mut self, role: EngineRole) -> Self {
-        self.role = role;
-        self
-    }
-
-    /// Sets the P/D group. Both engines of a pair are in one group.
-    #[must_use]
-    pub fn with_group(mut self, group: impl Into<Option<Arc<str>>>) -> Self {
-        self.group = group.into();
-        self
-    }
-
-    /// Sets the class. Engines of one class may pair with the same engines.
-    #[must_use]
-    pub fn with_class(mut self, class: usize) -> Self {
-        self.class = class;
-        self
-    }
 }
 
 /// A set of candidates, sorted by role and group.
@@ -132,8 +79,8 @@ impl Candidate {
 /// use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineRole};
 ///
 /// let engines = [
-///     Candidate::new(EngineId(0)).with_role(EngineRole::Prefill),
-///     Candidate::new(EngineId(1)).with_role(EngineRole::Decode),
+///     Candidate { role: EngineRole::Prefill, ..Candidate::new(EngineId(0)) },
+///     Candidate { role: EngineRole::Decode, ..Candidate::new(EngineId(1)) },
 /// ];
 /// let pair: Candidates = engines.into_iter().collect();
 /// assert!(pair.prefill_engines().contains(EngineId(0)));

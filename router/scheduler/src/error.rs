@@ -5,7 +5,6 @@ use std::fmt;
 /// None of a request's candidates can generate a response: all are excluded, unavailable, removed,
 /// or prefill engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NoEngine;
 
 impl fmt::Display for NoEngine {

@@ -16,7 +16,7 @@
 //!
 //! // The second engine has cached 900 of the prompt's 1,000 tokens.
 //! let matches: Matches = [(engines[1], Cached::on_device(900))].into_iter().collect();
-//! let offer = Offer::new(candidates).with_matches(matches);
+//! let offer = Offer { matches, ..Offer::new(candidates) };
 //! let submission = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
 //! let Submission::Decided(Decision::Assigned(assignment)) = submission else {
 //!     panic!("this request neither waits nor is sheddable");
@@ -39,8 +39,8 @@
 //!   engine. It may begin with a [`Pull`] of the prompt's prefix from another engine.
 //! - If the best engine should not get the request yet, the request *waits* in the scheduler's
 //!   queue, where its [`Precedence`] orders it. Only a request with a [queue
-//!   timeout](Request::with_queue_timeout) waits.
-//! - With [admission](Request::with_admission), a conversation also waits until its context fits
+//!   timeout](Request::queue_timeout) waits.
+//! - With [admission](Request::needs_admission), a conversation also waits until its context fits
 //!   into an engine's cache.
 //! - `now` is the time since any fixed moment, such as the `elapsed()` of one `Instant`. It must
 //!   never go back.
@@ -70,15 +70,9 @@
 //! | an engine that can pull joins | [`set_peer_tier`](Scheduler::set_peer_tier) |
 //! | engines become healthy or unhealthy | [`set_sources`](Scheduler::set_sources) |
 //! | every second | [`take_connections`](Scheduler::take_connections), and [`record_connection`](Scheduler::record_connection) for each |
-//! | a request arrives | [`Offer::with_host_prefixes`] |
+//! | a request arrives | [`Offer::host_prefixes`] |
 //! | a response has `cached_tokens` | [`record_cached_tokens`](Scheduler::record_cached_tokens) |
 //! | you want to count pulls | [`take_pull_reports`](Scheduler::take_pull_reports) |
-//!
-//! # Stability
-//!
-//! Later releases add fields and variants. Build values with their constructors and `with_*`
-//! methods, and give each `match` a wildcard arm. `serde` is a public dependency, but the
-//! serialized forms may change in any release.
 
 #![forbid(unsafe_code)]
 

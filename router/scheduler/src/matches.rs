@@ -74,7 +74,6 @@ impl FromIterator<(EngineId, Cached)> for Matches {
 /// assert_eq!((cached.device, cached.host, cached.all), (1000, 4000, 4000));
 /// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Cached {
     /// The length on the GPU.
     pub device: u32,

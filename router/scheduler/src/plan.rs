@@ -50,7 +50,6 @@ pub struct Pull<E> {
 
 /// The error returned when a list of steps is not a valid plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct InvalidPlan;
 
 impl fmt::Display for InvalidPlan {

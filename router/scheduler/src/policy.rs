@@ -18,7 +18,6 @@ use std::fmt;
 )]
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "snake_case", parse_err_ty = UnknownPolicy, parse_err_fn = unknown_policy)]
-#[non_exhaustive]
 pub enum Policy {
     /// Chooses by cached prefix and load.
     #[default]
@@ -50,7 +49,6 @@ impl Policy {
 
 /// The error returned when a name does not match any [`Policy`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UnknownPolicy;
 
 impl fmt::Display for UnknownPolicy {

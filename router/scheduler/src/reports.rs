@@ -5,7 +5,6 @@ use std::time::Duration;
 
 /// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Ending {
     /// The engine accepted the prompt.
     Served,
@@ -20,7 +19,6 @@ pub enum Ending {
 
 /// The state of an engine, for operators and autoscalers.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct EngineLoad {
     /// Requests in flight.
     pub requests: usize,
@@ -52,7 +50,6 @@ pub struct EngineLoad {
 
 /// The state of the queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct QueueLoad {
     /// Number of waiting requests.
     pub requests: usize,
@@ -67,9 +64,8 @@ pub struct QueueLoad {
     pub overflows: u64,
 }
 
-/// The state of [admission](crate::Request::with_admission).
+/// The state of [admission](crate::Request::needs_admission).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AdmissionLoad {
     /// Number of conversations that have an open request, or had one within the `hold_time`.
     /// Conversations with only short prompts are not counted.

@@ -28,7 +28,7 @@ class SimulatedEngine(Endpoint):
 
     def __init__(self, node):
         super().__init__()
-        flags = ["--id", self.host, "--listen", self.address, "--index", node.address]
+        flags = ["--id", self.host, "--listen", self.address, "--server", node.address]
         self.process = processes.start(
             f"engine-{self.host}", KVINDEX, "demo", "engine", *flags
         )

@@ -169,7 +169,7 @@ mod tests {
     use socket2::SockRef;
     use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-    /// Takes no connection, and remembers the last client.
+    /// Remembers the first client, and then holds up the loop.
     #[derive(Default)]
     struct Recorder {
         failures: AtomicU32,
@@ -184,7 +184,7 @@ mod tests {
             _: &'a TcpListener,
         ) -> BoxFuture<'a, Option<BoxFuture<'static, ()>>> {
             self.client.send_replace(Some(from));
-            Box::pin(async { None })
+            Box::pin(std::future::pending())
         }
 
         fn record_failure(&self) {

@@ -1,6 +1,11 @@
 //! Tests of links to unresponsive addresses: how fast calls fail, and how few connections are
 //! attempted.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
+
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvindex_core::replication::{Transport, TransportError};

@@ -126,6 +126,7 @@ impl Peer for PeerService {
         let permit = permit.map_err(|_| Status::unavailable("stopping"))?;
         let handler = Arc::clone(&self.handler);
         let mut ended = self.ended.clone();
+        #[allow(clippy::disallowed_methods, reason = "the caller sees a failure")]
         let task = tokio::spawn(async move {
             let _permit = permit;
             tokio::select! {

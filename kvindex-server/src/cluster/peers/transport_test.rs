@@ -1,5 +1,10 @@
 //! Tests of peer calls over real sockets: results, faults and latency.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
+
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use kvindex_core::internal::replication::Refusal;

@@ -133,11 +133,11 @@ impl CandidateList {
             positions[position] = Some(NamedRanks::One(other.id));
             if !seen.contains(other.id) {
                 seen.insert(other.id);
-                candidates.push(
-                    Candidate::new(other.id)
-                        .with_role(set.role.unwrap_or_default())
-                        .with_group(set.group.clone()),
-                );
+                candidates.push(Candidate {
+                    role: set.role.unwrap_or_default(),
+                    group: set.group.clone(),
+                    ..Candidate::new(other.id)
+                });
             }
         }
         Ok(ResolvedSet {

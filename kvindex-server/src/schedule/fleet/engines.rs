@@ -147,7 +147,10 @@ impl SchedulerEngines {
             })
         });
         let cached = Cached::on_device(named.cached_tokens);
-        Some(Placement::new(plan.with_pull(pull)).with_cached(cached))
+        Some(Placement {
+            cached,
+            ..Placement::new(plan.with_pull(pull))
+        })
     }
 
     /// Finds a request's candidates and their matches.

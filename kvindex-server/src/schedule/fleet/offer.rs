@@ -100,11 +100,13 @@ pub(crate) fn prepare(
     PreparedRequest {
         claimant: submission.claimant,
         request,
-        offer: Offer::new(candidates)
-            .with_excluded(chosen.excluded)
-            .with_unseen_caches(unseen_caches)
-            .with_host_prefixes(pullable)
-            .with_matches(matches.unwrap_or_default()),
+        offer: Offer {
+            excluded: chosen.excluded,
+            unseen_caches,
+            host_prefixes: pullable,
+            matches: matches.unwrap_or_default(),
+            ..Offer::new(candidates)
+        },
         blocks: answer.blocks,
         draft: ResponseDraft {
             response,
@@ -223,33 +225,36 @@ fn request(
         })
     });
     let claimed_tokens = fleet.length_limit.bound(terms.tokens, terms.sequences);
-    Request::unmatched(claimed_tokens.max(answer.known_tokens))
-        .with_known_tokens(answer.known_tokens)
-        .with_prefix(prefix.with_scope(terms.scope))
-        .with_sequences(terms.sequences)
-        .with_max_output_tokens(terms.max_output_tokens)
-        .with_conversation(terms.conversation)
-        .with_adapter(adapter)
-        .with_hint(hint)
-        .with_precedence(precedence(terms))
-        .with_queue_timeout(terms.queue_timeout)
-        .with_age(terms.age)
-        .with_deadline_action(terms.at_deadline)
-        .with_admission(terms.needs_admission)
-        .with_streamed(terms.is_streamed)
-        .with_always_split(terms.always_split || fleet.roster.always_splits)
-        .with_fallbacks(terms.fallbacks)
-        .with_policy(policy(terms.policy))
+    Request {
+        known_tokens: answer.known_tokens,
+        prefix: prefix.with_scope(terms.scope),
+        sequences: terms.sequences,
+        max_output_tokens: terms.max_output_tokens,
+        conversation: terms.conversation,
+        adapter,
+        hint,
+        precedence: precedence(terms),
+        queue_timeout: terms.queue_timeout,
+        age: terms.age,
+        at_deadline: terms.at_deadline,
+        needs_admission: terms.needs_admission,
+        is_streamed: terms.is_streamed,
+        always_split: terms.always_split || fleet.roster.always_splits,
+        fallbacks: terms.fallbacks,
+        policy: policy(terms.policy),
+        ..Request::unmatched(claimed_tokens.max(answer.known_tokens))
+    }
 }
 
 fn precedence(terms: &RequestTerms) -> Precedence {
-    Precedence::default()
-        .with_priority(terms.priority)
-        .with_flow(FlowId(terms.flow))
-        .with_request_priority(terms.request_priority)
-        .with_crosses_flows(terms.request_priority_crosses_flows)
-        .with_sheddable(terms.is_sheddable)
-        .with_outranked(terms.is_outranked)
+    Precedence {
+        priority: terms.priority,
+        flow: FlowId(terms.flow),
+        request_priority: terms.request_priority,
+        crosses_flows: terms.request_priority_crosses_flows,
+        is_sheddable: terms.is_sheddable,
+        is_outranked: terms.is_outranked,
+    }
 }
 
 fn policy(policy: v1::SchedulePolicy) -> Policy {

@@ -50,9 +50,11 @@ impl FleetEngine {
         role: Option<EngineRole>,
         group: Option<&Arc<str>>,
     ) -> Candidate {
-        Candidate::new(self.id)
-            .with_role(self.role.or(role).unwrap_or_default())
-            .with_group(self.group.as_ref().or(group).cloned())
+        Candidate {
+            role: self.role.or(role).unwrap_or_default(),
+            group: self.group.as_ref().or(group).cloned(),
+            ..Candidate::new(self.id)
+        }
     }
 }
 

@@ -721,9 +721,11 @@ impl OpenRequests {
         let Some(open) = self.open.get_mut(&id) else {
             return;
         };
-        let request = Request::unmatched(plausible.tokens)
-            .with_sequences(report.sequences)
-            .with_conversation(report.conversation);
+        let request = Request {
+            sequences: report.sequences,
+            conversation: report.conversation,
+            ..Request::unmatched(plausible.tokens)
+        };
         self.scheduler.announce(now, id, request, placement);
         self.expiries
             .renew(now, Expiring::Request(id), &mut open.expiry, report.lease);

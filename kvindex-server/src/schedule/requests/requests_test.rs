@@ -61,7 +61,10 @@ impl Rig {
 
     fn prepared(&self) -> PreparedRequest {
         PreparedRequest {
-            request: Request::matched(TOKENS).with_queue_timeout(Duration::from_secs(300)),
+            request: Request {
+                queue_timeout: Duration::from_secs(300),
+                ..Request::matched(TOKENS)
+            },
             offer: Offer::new(Arc::new(
                 [Candidate::new(self.engine)].into_iter().collect(),
             )),

@@ -48,15 +48,10 @@ impl ResponseDraft {
 
     /// Returns the response for a decision. Call it while the scheduler is still locked, so that no
     /// engine can be removed in between.
-    #[deny(clippy::wildcard_enum_match_arm)]
     pub(crate) fn decided(&self, decision: &Decision) -> v1::ScheduleResponse {
         match decision {
             Decision::Assigned(assignment) => self.assigned(assignment),
             Decision::Refused { retry_after, .. } => self.refused(*retry_after),
-            _ => {
-                tracing::error!(?decision, "unknown decision; refusing the request");
-                self.refused(Duration::ZERO)
-            }
         }
     }
 

@@ -1,6 +1,11 @@
 //! More queries than the node can answer at once: queries wait if their deadline allows it and are
 //! rejected otherwise. Other calls are not delayed.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
+
 use axum::body::Body;
 use futures_util::future::join_all;
 use hyper::Request;

@@ -1,6 +1,11 @@
 //! Slow clients over real sockets. Each connection must end or use a bounded amount of the node's
 //! resources.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
+
 use axum::body::{Body, Bytes};
 use hyper::client::conn::http2;
 use hyper::{Request, Response, StatusCode};

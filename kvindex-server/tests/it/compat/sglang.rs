@@ -2,6 +2,11 @@
 //! specification (sgl-project/sglang, experimental/sgl-router/sgl-kv-indexer).
 //! `cargo test --test it -- compat::sglang`
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test's tasks need no supervisor"
+)]
+
 use axum::body::Body;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvindex_proto::internal::dialects::sglang::kv_indexer_client::KvIndexerClient;

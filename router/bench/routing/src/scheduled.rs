@@ -166,8 +166,9 @@ impl<'a> ScheduledRouter<'a> {
     }
 
     fn adopt_fleet(&mut self) {
-        let candidate = |engine: EngineId| {
-            Candidate::new(engine).with_role(self.scenario.fleet[engine.index()].role)
+        let candidate = |engine: EngineId| Candidate {
+            role: self.scenario.fleet[engine.index()].role,
+            ..Candidate::new(engine)
         };
         let serving = self.present.difference(&self.drained);
         self.candidates = Arc::new(serving.iter().map(candidate).collect());
@@ -180,7 +181,10 @@ impl<'a> ScheduledRouter<'a> {
     fn offer(&self, world: &World, request: &Request) -> Offer {
         let is_unseen = |engine: &EngineId| !self.scenario.has_events(engine.index());
         let unseen = self.present.iter().filter(is_unseen).collect();
-        let offer = Offer::new(Arc::clone(&self.candidates)).with_unseen_caches(unseen);
+        let offer = Offer {
+            unseen_caches: unseen,
+            ..Offer::new(Arc::clone(&self.candidates))
+        };
         if !self.is_matched(request) {
             return offer;
         }
@@ -197,12 +201,18 @@ impl<'a> ScheduledRouter<'a> {
             }
             (engine, cached)
         };
-        let offer = offer.with_matches(Matches::from_iter(self.present.iter().map(match_at)));
+        let offer = Offer {
+            matches: Matches::from_iter(self.present.iter().map(match_at)),
+            ..offer
+        };
         if !self.accepts_pulls() {
             return offer;
         }
         let prefixes = self.present.iter().map(|engine| (engine, on_host(engine)));
-        offer.with_host_prefixes(HostPrefixes::from_iter(prefixes))
+        Offer {
+            host_prefixes: HostPrefixes::from_iter(prefixes),
+            ..offer
+        }
     }
 
     fn describe(&self, request: &Request) -> scheduler::Request {
@@ -211,15 +221,19 @@ impl<'a> ScheduledRouter<'a> {
         // Embeddings and the requests of a prefill pool say so. No other request has a limit.
         let ends_with_prefill = self.scenario.stages() == Stages::Prefill || request.output == 1;
         let has_keys = self.scenario.conditions.has_keys;
-        let precedence = Precedence::default()
-            .with_priority(client.priority)
-            .with_flow(FlowId(client.flow));
-        let mut described = scheduler::Request::unmatched(request.tokens as u32)
-            .with_sequences(client.choices)
-            .with_max_output_tokens(ends_with_prefill.then_some(1))
-            .with_conversation(has_keys.then_some(request.conversation))
-            .with_precedence(precedence)
-            .with_streamed(client.delivery == Delivery::Streamed);
+        let precedence = Precedence {
+            priority: client.priority,
+            flow: FlowId(client.flow),
+            ..Precedence::default()
+        };
+        let mut described = scheduler::Request {
+            sequences: client.choices,
+            max_output_tokens: ends_with_prefill.then_some(1),
+            conversation: has_keys.then_some(request.conversation),
+            precedence,
+            is_streamed: client.delivery == Delivery::Streamed,
+            ..scheduler::Request::unmatched(request.tokens as u32)
+        };
         if self.is_matched(request) {
             let known = &request.blocks[..self.known_blocks[request.number]];
             let block_tokens = self.scenario.block_tokens() as u32;

@@ -139,7 +139,10 @@ impl LocalReservation {
     ///
     /// Returns `None` if none of the candidate engines in `offer` can decode.
     pub(crate) fn choose(&self, request: Request, offer: Offer) -> Option<Decision> {
-        let request = request.with_queue_timeout(Duration::ZERO);
+        let request = Request {
+            queue_timeout: Duration::ZERO,
+            ..request
+        };
         let submit =
             |scheduler: &mut Scheduler, now| scheduler.submit(now, self.id, request, offer);
         self.local.with_scheduler(submit).ok()?.decision()

@@ -180,11 +180,11 @@ impl FleetSnapshot {
             })
             .collect();
         let pairing = Pairing::new(&members);
-        let candidates = ranks.iter().enumerate().map(|(position, rank)| {
-            Candidate::new(rank.id)
-                .with_role(rank.engine.role)
-                .with_group(rank.engine.group.clone())
-                .with_class(pairing.class(position))
+        let candidates = ranks.iter().enumerate().map(|(position, rank)| Candidate {
+            role: rank.engine.role,
+            group: rank.engine.group.clone(),
+            class: pairing.class(position),
+            ..Candidate::new(rank.id)
         });
         let may_pair = |prefill, decode| pairing.allows(prefill, decode);
         ModelEngines {

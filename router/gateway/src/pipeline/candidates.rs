@@ -399,8 +399,10 @@ impl EligibleEngines {
     /// Returns the eligible engines as the set that the local scheduler may choose from, without
     /// cache matches.
     pub(super) fn offer(&self) -> Offer {
-        Offer::new(Arc::clone(&self.selection.model_engines.candidates))
-            .with_excluded(self.excluded())
+        Offer {
+            excluded: self.excluded(),
+            ..Offer::new(Arc::clone(&self.selection.model_engines.candidates))
+        }
     }
 }
 

@@ -114,7 +114,10 @@ impl Route {
     }
 
     fn placement(&self) -> Placement {
-        Placement::new(self.local_plan).with_cached(Cached::on_device(self.expected_hit() as u32))
+        Placement {
+            cached: Cached::on_device(self.expected_hit() as u32),
+            ..Placement::new(self.local_plan)
+        }
     }
 }
 
@@ -289,13 +292,14 @@ impl Routing<'_> {
 
     fn precedence(&self) -> Precedence {
         let class = self.request.class;
-        Precedence::default()
-            .with_priority(class.priority)
-            .with_flow(class.flow)
-            .with_request_priority(self.request.demand.priority_at(self.engines.kind()))
-            .with_crosses_flows(self.pipeline.options.queue.trusts_body_priority)
-            .with_sheddable(self.terms.is_sheddable)
-            .with_outranked(class.is_outranked)
+        Precedence {
+            priority: class.priority,
+            flow: class.flow,
+            request_priority: self.request.demand.priority_at(self.engines.kind()),
+            crosses_flows: self.pipeline.options.queue.trusts_body_priority,
+            is_sheddable: self.terms.is_sheddable,
+            is_outranked: class.is_outranked,
+        }
     }
 
     fn local_request(&self) -> Request {
@@ -311,14 +315,16 @@ impl Routing<'_> {
         } else {
             0
         };
-        Request::unmatched(self.prompt.reserved_tokens() as u32)
-            .with_sequences(self.request.demand.sequences)
-            .with_max_output_tokens(self.request.demand.max_output_tokens)
-            .with_precedence(self.precedence())
-            .with_streamed(self.request.shows_tokens())
-            .with_always_split(always_split)
-            .with_fallbacks(fallbacks)
-            .with_policy(self.pipeline.options.policy)
+        Request {
+            sequences: self.request.demand.sequences,
+            max_output_tokens: self.request.demand.max_output_tokens,
+            precedence: self.precedence(),
+            is_streamed: self.request.shows_tokens(),
+            always_split,
+            fallbacks,
+            policy: self.pipeline.options.policy,
+            ..Request::unmatched(self.prompt.reserved_tokens() as u32)
+        }
     }
 
     /// Builds the `Schedule` request; `None` if the request must not put load on a node, or a node
@@ -456,7 +462,6 @@ impl Routing<'_> {
         Ok((route, reservation))
     }
 
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn no_route(&self, error: &ScheduleError) -> NoRoute {
         match error {
             ScheduleError::Shed { retry_after } => NoRoute::Refused(self.shed(*retry_after)),
@@ -486,18 +491,16 @@ impl Routing<'_> {
     fn choose_locally(&self, local: &LocalReservation) -> Result<Route, Refusal> {
         let affinity = self.prompt.affinity.as_ref();
         let hint = affinity.and_then(|affinity| affinity.hint(&self.engines, self.prompt.tokens));
-        let request = self.local_request().with_hint(hint);
+        let request = Request {
+            hint,
+            ..self.local_request()
+        };
         let Some(decision) = local.choose(request, self.engines.offer()) else {
             return Err(Refusal::nothing_decodes());
         };
-        #[deny(clippy::wildcard_enum_match_arm)]
         let assignment = match decision {
             Decision::Assigned(assignment) => assignment,
             Decision::Refused { retry_after, .. } => return Err(self.shed(retry_after)),
-            _ => {
-                tracing::error!(?decision, "unknown decision; refusing the request");
-                return Err(Refusal::nothing_decodes());
-            }
         };
         let rank_of = |id| {
             let rank = self.engines.rank(id);
@@ -666,14 +669,12 @@ fn reserved_step(step: &Step<&RouteTarget>) -> v1::ReservedStep {
     v1::ReservedStep::new(kind, &scheduled.worker_id, scheduled.dp_rank)
 }
 
-#[deny(clippy::wildcard_enum_match_arm)]
 fn schedule_policy(policy: Policy) -> v1::SchedulePolicy {
     match policy {
         Policy::Cost => v1::SchedulePolicy::Cost,
         Policy::Random => v1::SchedulePolicy::Random,
         Policy::RoundRobin => v1::SchedulePolicy::RoundRobin,
         Policy::LengthBuckets => v1::SchedulePolicy::LengthBuckets,
-        _ => v1::SchedulePolicy::Unspecified,
     }
 }
 

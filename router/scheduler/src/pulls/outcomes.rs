@@ -47,7 +47,6 @@ const MAX_REPORTS: usize = 4096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "snake_case")]
-#[non_exhaustive]
 pub enum PullOutcome {
     /// The pull finished in time, with no sign of missing tokens.
     Done,
@@ -73,7 +72,6 @@ impl PullOutcome {
 
 /// A report on a finished pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PullReport {
     /// The request, which may have ended.
     pub request: RequestId,

@@ -56,7 +56,6 @@ pub(super) const RESTART_RETENTION: Duration = Duration::from_secs(300);
 /// assert!(tier.group.starts_with("tenant-a/"));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PeerTier {
     /// The compatibility key: only engines of the same group pull from each other. Engines do not
     /// check what they receive, so the key must cover the tenant, the weights and the format of the
@@ -76,7 +75,6 @@ impl PeerTier {
 
 /// A connection that the scheduler's owner should open. It then serves pulls in both directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub struct Connection {
     /// The engine to send a one-token request to.
     pub from: EngineId,
@@ -89,7 +87,6 @@ pub struct Connection {
 
 /// How an attempt to open a [`Connection`] ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ConnectionOutcome {
     /// The engine served the request.
     Opened,
@@ -99,7 +96,6 @@ pub enum ConnectionOutcome {
 
 /// The state of an engine that has a [`PeerTier`], for display.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct PeerStatus {
     /// The number of peers that the engine should be connected to.
     pub peers: usize,

@@ -202,7 +202,7 @@ impl Scheduler {
     /// Records an engine's counter of the prompt tokens that it has computed: all prompt tokens
     /// less the cached ones, summed over `ranks`. Call it with each scrape.
     ///
-    /// [Admission](Request::with_admission) uses it as evidence of evictions for the requests
+    /// [Admission](Request::needs_admission) uses it as evidence of evictions for the requests
     /// without [`cached_tokens`](Self::record_cached_tokens). O(ranks).
     pub fn record_computed_tokens(&mut self, now: Duration, ranks: &[EngineId], total: u64) {
         if ranks.iter().all(|rank| self.ledger.exists(*rank)) {
@@ -225,7 +225,7 @@ impl Scheduler {
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
     /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
-    /// let request = Request::matched(1000).with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
+    /// let request = Request { queue_timeout: DEFAULT_QUEUE_TIMEOUT, ..Request::matched(1000) };
     /// match scheduler.submit(now, RequestId(1), request, offer)? {
     ///     Submission::Decided(Decision::Assigned(assignment)) => println!("carry out {:?}", assignment.plan),
     ///     Submission::Decided(refusal) => println!("answer with status 429: {refusal:?}"),
@@ -279,7 +279,7 @@ impl Scheduler {
     /// # let engine = scheduler.add_engine(now);
     /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// // The engine computes one long prompt at a time, so the second one waits.
-    /// let long = Request::matched(50_000).with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
+    /// let long = Request { queue_timeout: DEFAULT_QUEUE_TIMEOUT, ..Request::matched(50_000) };
     /// let first = scheduler.submit(now, RequestId(1), long.clone(), offer.clone())?;
     /// let second = scheduler.submit(now, RequestId(2), long, offer)?;
     /// assert!(matches!(first, Submission::Decided(_)));
@@ -582,7 +582,7 @@ impl Scheduler {
     /// # let engine = scheduler.add_engine(now);
     /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// let block_hashes: Vec<_> = (1..=625).collect();
-    /// let request = Request::matched(10_000).with_prefix(Prefix::new(&block_hashes, 16, 0));
+    /// let request = Request { prefix: Prefix::new(&block_hashes, 16, 0), ..Request::matched(10_000) };
     /// let _ = scheduler.submit(now, RequestId(1), request, offer)?;
     /// assert!(scheduler.record_cached(now, RequestId(1), engine, 2000));
     /// assert_eq!(scheduler.load(engine).backlog_tokens, 8000);

@@ -36,8 +36,10 @@ impl Scheduler {
     /// }
     ///
     /// // The drained engine is no candidate, but its host tier has 8,000 tokens of the prompt.
-    /// let offer = Offer::new(Arc::new([Candidate::new(other)].into_iter().collect()))
-    ///     .with_host_prefixes([(drained, 8000)].into_iter().collect());
+    /// let offer = Offer {
+    ///     host_prefixes: [(drained, 8000)].into_iter().collect(),
+    ///     ..Offer::new(Arc::new([Candidate::new(other)].into_iter().collect()))
+    /// };
     /// let _ = scheduler.submit(now, RequestId(1), Request::matched(8200), offer)?;
     /// let plan = Plan::serve(other).with_pull(Pull { source: drained, tokens: 8000 });
     /// assert_eq!(scheduler.placement(RequestId(1)), Some(Placement::new(plan)));

@@ -1,7 +1,8 @@
 //! Admission by memory, with agents on engines whose caches hold five contexts.
 
 use kvindex_scheduler::{
-    Cached, DeadlineAction, Decision, Ending, EngineId, FlowId, Precedence, Request, RequestId,
+    Cached, DeadlineAction, Decision, Ending, EngineId, FlowId, Offer, Precedence, Request,
+    RequestId,
 };
 use std::time::Duration;
 
@@ -51,7 +52,10 @@ struct Agents {
 }
 
 fn with_admission(request: Request) -> Request {
-    request.with_admission(true)
+    Request {
+        needs_admission: true,
+        ..request
+    }
 }
 
 impl Agents {
@@ -157,7 +161,10 @@ impl Agent {
                 let matched = self
                     .cached
                     .map(|(engine, tokens)| (engine, Cached::on_device(tokens)));
-                let offer = empty(engines).with_matches(matched.into_iter().collect());
+                let offer = Offer {
+                    matches: matched.into_iter().collect(),
+                    ..empty(engines)
+                };
                 match rig.submit((self.describe)(self.prompt.request()), &offer) {
                     Some(decision) => self.follow(now, rig.last(), decision),
                     None => self.stage = Stage::Waiting(rig.last()),
@@ -303,10 +310,10 @@ fn growing_contexts_are_held_until_the_others_fit() {
 #[test]
 fn request_without_room_is_refused_at_its_timeout_and_keeps_its_place() {
     let mut agents = Agents::full();
-    agents.add(CONTEXT_TOKENS).describe = |request| {
-        with_admission(request)
-            .with_queue_timeout(4 * SECOND)
-            .with_deadline_action(DeadlineAction::Refuse)
+    agents.add(CONTEXT_TOKENS).describe = |request| Request {
+        queue_timeout: 4 * SECOND,
+        at_deadline: DeadlineAction::Refuse,
+        ..with_admission(request)
     };
     agents.run(1);
     agents.add(CONTEXT_TOKENS);
@@ -322,9 +329,13 @@ fn request_without_room_is_refused_at_its_timeout_and_keeps_its_place() {
 fn request_that_may_not_wait_is_refused_at_once() {
     let mut agents = Agents::full();
     let request = with_admission(Prompt::new(9, CONTEXT_TOKENS).request());
-    let decision = agents
-        .rig
-        .submit(request.with_queue_timeout(Duration::ZERO), &empty(1));
+    let decision = agents.rig.submit(
+        Request {
+            queue_timeout: Duration::ZERO,
+            ..request
+        },
+        &empty(1),
+    );
     assert!(
         matches!(decision, Some(Decision::Refused { .. })),
         "{decision:?}"
@@ -362,8 +373,13 @@ fn higher_priority_does_not_wait_for_the_contexts_of_a_lower_one() {
     let mut agents = Agents::full();
     agents.add(CONTEXT_TOKENS);
     agents.run(5);
-    agents.add(CONTEXT_TOKENS).describe =
-        |request| with_admission(request).with_precedence(Precedence::default().with_priority(10));
+    agents.add(CONTEXT_TOKENS).describe = |request| Request {
+        precedence: Precedence {
+            priority: 10,
+            ..Precedence::default()
+        },
+        ..with_admission(request)
+    };
     assert!(agents.turns_in(3)[6] > 0);
     let turns = agents.turns_in(20);
     assert!(turns[6] >= 12, "{turns:?}");
@@ -377,8 +393,12 @@ fn next_room_goes_to_the_flow_that_has_had_less() {
         agents.add(CONTEXT_TOKENS);
     }
     agents.run(5);
-    agents.add(CONTEXT_TOKENS).describe = |request| {
-        with_admission(request).with_precedence(Precedence::default().with_flow(FlowId(1)))
+    agents.add(CONTEXT_TOKENS).describe = |request| Request {
+        precedence: Precedence {
+            flow: FlowId(1),
+            ..Precedence::default()
+        },
+        ..with_admission(request)
     };
     agents.all[0].turns_left = 2;
     let turns = agents.turns_in(10);
@@ -402,7 +422,10 @@ fn rollouts_with_one_key_count_separately_and_their_task_once() {
     let task = Prompt::new(100, 40_000);
     let add_rollout = |agents: &mut Agents, text| {
         let rollout = agents.add_with(task.followed_by(text, CONTEXT_TOKENS));
-        rollout.describe = |request| with_admission(request).with_conversation(100);
+        rollout.describe = |request| Request {
+            conversation: Some(100),
+            ..with_admission(request)
+        };
     };
     for text in 1..=3 {
         add_rollout(&mut agents, text);
@@ -424,7 +447,10 @@ fn rollout_that_is_longer_than_a_running_one_is_not_its_next_turn() {
     for text in 1..=6 {
         let tokens = CONTEXT_TOKENS + 100 * text as u32;
         let rollout = agents.add_with(task.followed_by(text, tokens));
-        rollout.describe = |request| with_admission(request).with_conversation(100);
+        rollout.describe = |request| Request {
+            conversation: Some(100),
+            ..with_admission(request)
+        };
         agents.run(1);
     }
     agents.run(5);
@@ -460,7 +486,10 @@ fn conversations_without_a_key_are_known_by_their_prompts() {
     let mut agents = Agents::new(1);
     for _ in 0..15 {
         let agent = agents.add(CONTEXT_TOKENS);
-        agent.describe = |request| with_admission(request).with_conversation(None);
+        agent.describe = |request| Request {
+            conversation: None,
+            ..with_admission(request)
+        };
     }
     agents.run(90);
     assert_eq!(agents.waiting(), 10);
@@ -510,8 +539,10 @@ fn engine_of_unknown_capacity_always_has_room() {
 #[test]
 fn held_request_outlasts_its_deadline() {
     let mut agents = Agents::full();
-    agents.add(CONTEXT_TOKENS).describe =
-        |request| with_admission(request).with_queue_timeout(SECOND);
+    agents.add(CONTEXT_TOKENS).describe = |request| Request {
+        queue_timeout: SECOND,
+        ..with_admission(request)
+    };
     assert_eq!(agents.turns_in(15)[5], 0);
     agents.all[0].turns_left = 1;
     assert!(agents.turns_in(10)[5] > 0);
@@ -563,7 +594,10 @@ fn rejected_request_costs_no_conversation_its_admission() {
             for prompt in [foreign, outgrown] {
                 let rig = &mut agents.rig;
                 rig.assign(
-                    prompt.request().with_queue_timeout(Duration::ZERO),
+                    Request {
+                        queue_timeout: Duration::ZERO,
+                        ..prompt.request()
+                    },
                     &empty(1),
                 );
                 rig.finish(rig.last(), ending);

@@ -1,6 +1,6 @@
 //! Engines that are full of requests or of KV, that have unequal caches, or that join late.
 
-use kvindex_scheduler::{Ending, EngineId};
+use kvindex_scheduler::{Ending, EngineId, Request};
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Hardware, Job, USUAL};
@@ -160,7 +160,10 @@ fn engine_that_joins_gets_its_share_although_no_prefix_is_popular() {
 #[test]
 fn request_with_several_answers_counts_as_that_many() {
     let mut rig = Rig::new(2);
-    let with_answers = |text, sequences| request(text, 100).with_sequences(sequences);
+    let with_answers = |text, sequences| Request {
+        sequences,
+        ..request(text, 100)
+    };
     for (text, engine, sequences) in [(1, 0, 16), (2, 1, 1), (3, 1, 1), (4, 1, 1)] {
         rig.send(with_answers(text, sequences), &only(engine));
         rig.compute(rig.last());

@@ -46,8 +46,14 @@ fn hit_counts_by_its_tier_and_fallbacks_come_best_first() {
         on_host,
         Cached::on_device(7984),
     ];
-    let offer = empty(4).with_matches((0..).map(EngineId).zip(worst_first).collect());
-    let with_fallbacks = request(1, 8000).with_fallbacks(9);
+    let offer = Offer {
+        matches: (0..).map(EngineId).zip(worst_first).collect(),
+        ..empty(4)
+    };
+    let with_fallbacks = Request {
+        fallbacks: 9,
+        ..request(1, 8000)
+    };
     let assignment = Rig::new(4).assign(with_fallbacks, &offer);
     assert_eq!(assignment.plan.first().engine, EngineId(3));
     assert_eq!(assignment.fallbacks, [2, 1, 0].map(EngineId));
@@ -56,7 +62,10 @@ fn hit_counts_by_its_tier_and_fallbacks_come_best_first() {
 #[test]
 fn match_of_an_engine_that_may_not_serve_the_request_is_ignored() {
     let all = cached(&[0, 8000]);
-    let not_a_candidate = Offer::new(only(0).candidates).with_matches(all.matches.clone());
+    let not_a_candidate = Offer {
+        matches: all.matches.clone(),
+        ..Offer::new(only(0).candidates)
+    };
     for offer in [not_a_candidate, excluding(&all, &[1])] {
         let assignment = Rig::new(2).assign(request(1, 8000), &offer);
         assert_eq!(assignment.plan.first().engine, EngineId(0));
@@ -114,7 +123,10 @@ fn prompt_in_flight_counts_only_within_its_scope() {
 fn engine_with_the_adapter_is_preferred() {
     let mut rig = Rig::new(2);
     let chosen = [(1, 7), (2, 7), (3, 8), (4, 7), (5, 8)].map(|(text, adapter)| {
-        let with_adapter = request(text, 100).with_adapter(adapter);
+        let with_adapter = Request {
+            adapter: Some(adapter),
+            ..request(text, 100)
+        };
         rig.serve(with_adapter, &empty(2))
     });
     assert_eq!(chosen, [0, 0, 1, 0, 1]);
@@ -166,9 +178,11 @@ fn failing_engine_is_avoided_for_some_seconds() {
 
 /// Returns a turn of a conversation for which the index has no answer.
 fn blind(conversation: u64, hint: Option<Hint>) -> Request {
-    Request::unmatched(9000)
-        .with_conversation(conversation)
-        .with_hint(hint)
+    Request {
+        conversation: Some(conversation),
+        hint,
+        ..Request::unmatched(9000)
+    }
 }
 
 #[test]

@@ -158,7 +158,13 @@ fn abandoned_reservation_does_not_stall_an_idle_engine() {
 fn prompt_in_a_slow_step_is_not_taken_for_an_invented_one() {
     for is_streamed in [true, false] {
         let mut rig = Rig::new(1);
-        rig.send(request(1, 2000).with_streamed(is_streamed), &only(0));
+        rig.send(
+            Request {
+                is_streamed,
+                ..request(1, 2000)
+            },
+            &only(0),
+        );
         let sent = rig.last();
         rig.report_sent(sent);
         let invented = RequestId(100);
@@ -249,7 +255,13 @@ fn prefill_that_the_index_shows_is_not_discounted() {
 fn answers_that_end_early_discount_no_other_request() {
     let mut rig = Rig::new(1);
     for (text, sequences) in [(1, 16), (2, 1), (3, 1), (4, 1)] {
-        rig.send(request(text, 1000).with_sequences(sequences), &only(0));
+        rig.send(
+            Request {
+                sequences,
+                ..request(text, 1000)
+            },
+            &only(0),
+        );
         rig.compute(rig.last());
     }
     observe(&mut rig, 0, 2 + 3);
@@ -260,7 +272,13 @@ fn answers_that_end_early_discount_no_other_request() {
 fn invented_answers_stop_counting_in_place_of_real_requests() {
     let mut rig = Rig::new(2);
     for (text, engine, sequences) in [(1, 0, 1), (2, 0, 1000), (3, 1, 10)] {
-        rig.send(request(text, 1000).with_sequences(sequences), &only(engine));
+        rig.send(
+            Request {
+                sequences,
+                ..request(text, 1000)
+            },
+            &only(engine),
+        );
         rig.compute(rig.last());
     }
     // The engine runs the first request, and one of another client.

@@ -19,7 +19,10 @@ fn withdrawn_engine_is_neither_chosen_nor_a_fallback() {
     for withdraw in WITHDRAWALS {
         let mut rig = Rig::new(3);
         withdraw(&mut rig, EngineId(0));
-        let with_fallbacks = request(1, 9000).with_fallbacks(2);
+        let with_fallbacks = Request {
+            fallbacks: 2,
+            ..request(1, 9000)
+        };
         let assignment = rig.assign(with_fallbacks, &cached(&[9000, 1000, 0]));
         assert_eq!(assignment.plan.first().engine, EngineId(1));
         assert_eq!(assignment.fallbacks, [EngineId(2)]);
@@ -114,6 +117,9 @@ fn restart_forgets_an_engines_conversations() {
     assert!(rig.load(1).context_tokens > 0);
     rig.scheduler.record_restart(rig.now, EngineId(1));
     assert_eq!(rig.load(1).context_tokens, 0);
-    let blind = Request::unmatched(9000).with_conversation(1);
+    let blind = Request {
+        conversation: Some(1),
+        ..Request::unmatched(9000)
+    };
     assert_eq!(rig.assign(blind, &empty(2)).reason, Reason::LeastLoaded);
 }

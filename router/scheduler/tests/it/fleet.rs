@@ -265,7 +265,6 @@ impl Fleet {
                 job.retry_after = Some(*retry_after);
                 job.has_ended = true;
             }
-            other => panic!("job {number} got {other:?}"),
         }
     }
 

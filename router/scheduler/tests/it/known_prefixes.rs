@@ -11,11 +11,12 @@ const KNOWN: u32 = 40_000;
 
 /// Returns a turn of the conversation 1. The caller has sent `sent` of its tokens to the engine 0.
 fn turn(tokens: u32, sent: u32) -> Request {
-    Prompt::new(1, tokens)
-        .request()
-        .with_known_tokens(KNOWN)
-        .with_prefix(Prefix::new(&Prompt::new(1, KNOWN).hashes, BLOCK_TOKENS, 0))
-        .with_hint(Hint::Sent(EngineId(0), sent))
+    Request {
+        known_tokens: KNOWN,
+        prefix: Prefix::new(&Prompt::new(1, KNOWN).hashes, BLOCK_TOKENS, 0),
+        hint: Some(Hint::Sent(EngineId(0), sent)),
+        ..Prompt::new(1, tokens).request()
+    }
 }
 
 /// Returns a scheduler whose last turn of the conversation had `tokens` and went to `engine`.
@@ -59,7 +60,10 @@ fn rest_is_not_cached_at_an_engine_that_lacks_the_prefix() {
 #[test]
 fn rest_is_in_no_faster_tier_than_the_prefix() {
     let on_host = |tokens| Cached::on_device(1600).with_host(tokens);
-    let offer = only(0).with_matches([(EngineId(0), on_host(KNOWN))].into_iter().collect());
+    let offer = Offer {
+        matches: [(EngineId(0), on_host(KNOWN))].into_iter().collect(),
+        ..only(0)
+    };
     let assignment = after_turn(70_001, 0).assign(turn(71_000, 70_001), &offer);
     assert_eq!(assignment.plan.first().cached, on_host(70_000));
 }
@@ -88,7 +92,11 @@ fn callers_hint_counts_without_a_match_too() {
     let engine = EngineId(0);
     for hint in [Hint::Sent(engine, 60_001), Hint::SentOnly(engine, 60_001)] {
         for other_tokens in [50_000, 75_000] {
-            let request = turn(71_000, 0).with_known_tokens(0).with_hint(hint);
+            let request = Request {
+                known_tokens: 0,
+                hint: Some(hint),
+                ..turn(71_000, 0)
+            };
             let assignment = after_turn(other_tokens, 1).assign(request, &cached(&[0, 0]));
             assert_eq!(
                 assignment.plan.first().engine,
@@ -101,15 +109,20 @@ fn callers_hint_counts_without_a_match_too() {
 
 #[test]
 fn new_question_about_a_document_is_work_at_the_engine_of_the_last_one() {
-    let question = turn(43_000, 0).with_hint(Hint::SentOnly(EngineId(0), KNOWN));
+    let question = Request {
+        hint: Some(Hint::SentOnly(EngineId(0), KNOWN)),
+        ..turn(43_000, 0)
+    };
     let assignment = after_turn(42_000, 0).assign(question, &cached(&[KNOWN, 0]));
     assert_eq!(assignment.plan.first().cached.all, KNOWN);
 }
 
 #[test]
 fn unseen_cache_has_its_last_documents_as_far_as_they_fit() {
-    let unseen =
-        |offer: Offer| offer.with_unseen_caches([0, 1].map(EngineId).into_iter().collect());
+    let unseen = |offer: Offer| Offer {
+        unseen_caches: [0, 1].map(EngineId).into_iter().collect(),
+        ..offer
+    };
     let question = |document, number| {
         Prompt::new(document, 8000)
             .followed_by(number, 100)
@@ -132,8 +145,14 @@ fn unseen_cache_has_its_last_documents_as_far_as_they_fit() {
 
 #[test]
 fn cleared_unseen_cache_has_nothing_of_what_was_sent_there() {
-    let offer = cached(&[0]).with_unseen_caches([EngineId(0)].into_iter().collect());
-    let request = || Prompt::new(1, 8000).request().with_conversation(1);
+    let offer = Offer {
+        unseen_caches: [EngineId(0)].into_iter().collect(),
+        ..cached(&[0])
+    };
+    let request = || Request {
+        conversation: Some(1),
+        ..Prompt::new(1, 8000).request()
+    };
     let mut rig = Rig::new(1);
     rig.serve(request(), &offer);
     rig.pass(60 * SECOND);
@@ -143,12 +162,20 @@ fn cleared_unseen_cache_has_nothing_of_what_was_sent_there() {
 
 #[test]
 fn conversation_that_grows_slowly_returns_to_the_prefill_engine_without_events() {
-    let offer = in_groups(&[(EngineRole::Prefill, "g", 0), (EngineRole::Decode, "g", 0)])
-        .with_unseen_caches([0, 1].map(EngineId).into_iter().collect());
+    let offer = Offer {
+        unseen_caches: [0, 1].map(EngineId).into_iter().collect(),
+        ..in_groups(&[(EngineRole::Prefill, "g", 0), (EngineRole::Decode, "g", 0)])
+    };
     let mut rig = Rig::new(2);
     let mut prompt = Prompt::new(1, 100);
     while prompt.tokens < 4000 {
-        let engine = rig.serve(prompt.request().with_known_tokens(0), &offer);
+        let engine = rig.serve(
+            Request {
+                known_tokens: 0,
+                ..prompt.request()
+            },
+            &offer,
+        );
         assert!(engine == 0 || prompt.tokens < 2500, "{}", prompt.tokens);
         rig.pass(5 * SECOND);
         prompt = prompt.continued(100);
@@ -157,11 +184,16 @@ fn conversation_that_grows_slowly_returns_to_the_prefill_engine_without_events()
 
 #[test]
 fn turn_stays_at_an_engine_without_events_although_another_has_its_system_prompt() {
-    let whole = turn(KNOWN + 1000, KNOWN).with_known_tokens(KNOWN + 1000);
+    let whole = Request {
+        known_tokens: KNOWN + 1000,
+        ..turn(KNOWN + 1000, KNOWN)
+    };
     for (request, last_tokens) in [(turn(71_000, 70_001), 70_001), (whole, KNOWN)] {
         for system_tokens in [1600, 36_000] {
-            let offer =
-                cached(&[0, system_tokens]).with_unseen_caches(EngineSet::from_iter([EngineId(0)]));
+            let offer = Offer {
+                unseen_caches: EngineSet::from_iter([EngineId(0)]),
+                ..cached(&[0, system_tokens])
+            };
             let assignment = after_turn(last_tokens, 0).assign(request.clone(), &offer);
             assert_eq!(
                 assignment.plan.first().engine,
@@ -175,20 +207,24 @@ fn turn_stays_at_an_engine_without_events_although_another_has_its_system_prompt
 
 #[test]
 fn turn_that_overtakes_the_report_of_its_previous_answer_stays_at_its_engine() {
-    let unseen =
-        |offer: Offer| offer.with_unseen_caches([0, 1].map(EngineId).into_iter().collect());
+    let unseen = |offer: Offer| Offer {
+        unseen_caches: [0, 1].map(EngineId).into_iter().collect(),
+        ..offer
+    };
     for (previous_tokens, new_tokens) in [(700, 500), (3000, 2000), (20_000, 5000)] {
         for is_streamed in [false, true] {
             let mut rig = Rig::new(2);
             let previous = Prompt::new(1, previous_tokens);
-            let blind = |prompt: &Prompt| {
-                Request::unmatched(prompt.tokens)
-                    .with_conversation(Some(1))
-                    .with_streamed(is_streamed)
+            let blind = |prompt: &Prompt| Request {
+                conversation: Some(1),
+                is_streamed,
+                ..Request::unmatched(prompt.tokens)
             };
             rig.send(blind(&previous), &unseen(only(1)));
-            let next = blind(&previous.continued(new_tokens))
-                .with_hint(Hint::SentOnly(EngineId(1), previous_tokens));
+            let next = Request {
+                hint: Some(Hint::SentOnly(EngineId(1), previous_tokens)),
+                ..blind(&previous.continued(new_tokens))
+            };
             let engine = rig.send(next, &unseen(cached(&[0, 0])));
             assert_eq!(
                 engine, 1,

@@ -47,7 +47,10 @@ fn prompt_in_flight_is_found() {
         case.rig.send(request(1, 30_000), &only(case.special));
         case.rig.pass(SECOND);
         case.rig.end_prefill(case.rig.last());
-        let other_conversation = request(1, 31_000).with_conversation(2);
+        let other_conversation = Request {
+            conversation: Some(2),
+            ..request(1, 31_000)
+        };
         let engine = case.rig.send(other_conversation, &empty(case.size));
         assert_eq!(engine, case.special);
     });
@@ -56,8 +59,10 @@ fn prompt_in_flight_is_found() {
 #[test]
 fn hinted_engine_is_found() {
     for_random_fleets(|mut case| {
-        let blind =
-            Request::unmatched(31_000).with_hint(Hint::Sent(EngineId(case.special), 30_000));
+        let blind = Request {
+            hint: Some(Hint::Sent(EngineId(case.special), 30_000)),
+            ..Request::unmatched(31_000)
+        };
         assert_eq!(case.rig.send(blind, &empty(case.size)), case.special);
     });
 }
@@ -65,7 +70,10 @@ fn hinted_engine_is_found() {
 #[test]
 fn engine_with_the_adapter_is_found() {
     for_random_fleets(|mut case| {
-        let with_adapter = |text| request(text, 100).with_adapter(7);
+        let with_adapter = |text| Request {
+            adapter: Some(7),
+            ..request(text, 100)
+        };
         case.rig.serve(with_adapter(1), &only(case.special));
         let engine = case.rig.send(with_adapter(2), &empty(case.size));
         assert_eq!(engine, case.special);

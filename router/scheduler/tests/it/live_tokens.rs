@@ -78,14 +78,20 @@ fn live_tokens_do_not_count_beside_a_host_tier_of_any_size() {
 
     let mut rig = fleet(100_000);
     let on_host = [(engine, Cached::on_device(0).with_host(16))];
-    let offer = only(RETURNING).with_matches(on_host.into_iter().collect());
+    let offer = Offer {
+        matches: on_host.into_iter().collect(),
+        ..only(RETURNING)
+    };
     rig.serve(request(1, 32), &offer);
     assert_eq!(place_new_conversation(&mut rig), RETURNING);
 }
 
 #[test]
 fn unseen_cache_with_a_host_tier_is_expected_to_keep_a_conversation() {
-    let unseen = |offer: Offer| offer.with_unseen_caches(EngineSet::from_iter([EngineId(0)]));
+    let unseen = |offer: Offer| Offer {
+        unseen_caches: EngineSet::from_iter([EngineId(0)]),
+        ..offer
+    };
     for (host_tokens, percent) in [(None, 87), (Some(4_000_000), 99)] {
         let mut rig = Rig::new(1);
         rig.scheduler.set_host_tokens(EngineId(0), host_tokens);

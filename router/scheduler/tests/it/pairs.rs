@@ -10,7 +10,10 @@ use std::sync::Arc;
 use crate::rig::{Rig, SECOND, empty, excluding, in_groups, request};
 
 fn always_split(request: Request) -> Request {
-    request.with_always_split(true)
+    Request {
+        always_split: true,
+        ..request
+    }
 }
 
 #[test]
@@ -43,10 +46,10 @@ fn request_is_split_within_a_group_when_that_pays() {
 /// Offers prefill engines with even ids, and decode engines with odd ids. An engine's class is its
 /// id modulo 6, and only the `allowed` classes may pair.
 fn in_classes(size: usize, allowed: &[(usize, usize)]) -> Offer {
-    let listed = (0..size).map(|number| {
-        Candidate::new(EngineId(number as u32))
-            .with_role([Prefill, Decode][number % 2])
-            .with_class(number % 6)
+    let listed = (0..size).map(|number| Candidate {
+        role: [Prefill, Decode][number % 2],
+        class: number % 6,
+        ..Candidate::new(EngineId(number as u32))
     });
     let may_pair = |prefill, decode| allowed.contains(&(prefill, decode));
     Offer::new(Arc::new(Candidates::new(listed, may_pair)))
@@ -61,7 +64,10 @@ fn every_policy_forms_only_allowed_pairs_also_if_that_is_not_transitive() {
         let mut formed = BTreeSet::new();
         let mut rig = Rig::new(size);
         for (text, policy) in (0..200).zip(Policy::ALL.iter().copied().cycle()) {
-            let request = always_split(request(text, 9000)).with_policy(policy);
+            let request = Request {
+                policy,
+                ..always_split(request(text, 9000))
+            };
             let plan = rig.assign(request, &offer).placement().plan;
             rig.finish(rig.last(), Ending::Served);
             formed.insert((
@@ -105,7 +111,10 @@ fn encoder_is_never_chosen() {
     let all = in_groups(&[(Encode, "a", 6400), (Aggregate, "a", 0)]);
     let mut rig = Rig::new(2);
     for (text, policy) in (0..8).zip(Policy::ALL.iter().copied().cycle()) {
-        let request = request(text, 9000).with_policy(policy);
+        let request = Request {
+            policy,
+            ..request(text, 9000)
+        };
         assert_eq!(rig.serve(request, &all), 1, "{policy:?}");
     }
 }
@@ -113,7 +122,10 @@ fn encoder_is_never_chosen() {
 #[test]
 fn request_that_must_be_split_avoids_a_group_without_a_prefill_engine() {
     let all = in_groups(&[(Decode, "a", 0), (Prefill, "b", 0), (Decode, "b", 0)]);
-    let split = |text, policy| always_split(request(text, 9000)).with_policy(policy);
+    let split = |text, policy| Request {
+        policy,
+        ..always_split(request(text, 9000))
+    };
     let mut rig = Rig::new(3);
     for (text, policy) in (0..30).zip(Policy::ALL.iter().copied().cycle()) {
         assert_eq!(rig.serve(split(text, policy), &all), 1, "{policy:?}");
@@ -131,7 +143,10 @@ fn index_ends_all_prefills_of_a_long_queue_and_frees_the_prefill_engine() {
     let mut rig = Rig::new(2);
     let pair = in_groups(&[(Prefill, "a", 0), (Decode, "a", 0)]);
     for text in 1..=200 {
-        let not_streamed = request(text, 1000).with_streamed(false);
+        let not_streamed = Request {
+            is_streamed: false,
+            ..request(text, 1000)
+        };
         rig.send(not_streamed, &pair);
     }
     for id in (1..=200).map(RequestId) {

@@ -7,7 +7,10 @@ use std::collections::BTreeSet;
 use crate::rig::{Rig, cached, excluding, in_groups, request};
 
 fn under(policy: Policy, text: u64, tokens: u32) -> Request {
-    request(text, tokens).with_policy(policy)
+    Request {
+        policy,
+        ..request(text, tokens)
+    }
 }
 
 #[test]
@@ -65,7 +68,10 @@ fn two_buckets() -> Offer {
 #[test]
 fn length_buckets_ignore_the_best_match_and_skip_an_overloaded_group() {
     let mut rig = Rig::new(2);
-    let by_length = |tokens| under(Policy::LengthBuckets, 1, tokens).with_prefix(Prefix::default());
+    let by_length = |tokens| Request {
+        prefix: Prefix::default(),
+        ..under(Policy::LengthBuckets, 1, tokens)
+    };
     let chosen = [9000, 100, 9000, 200].map(|tokens| rig.serve(by_length(tokens), &two_buckets()));
     assert_eq!(chosen, [0, 1, 0, 1]);
     let burst = [9000; 4].map(|tokens| rig.send(by_length(tokens), &two_buckets()));

@@ -7,19 +7,31 @@ use crate::fleet::{Fleet, Hardware, Job, USUAL};
 use crate::rig::{Rig, SECOND, TICK, cached, only, request};
 
 fn in_flow(flow: u64) -> Precedence {
-    Precedence::default().with_flow(FlowId(flow))
+    Precedence {
+        flow: FlowId(flow),
+        ..Precedence::default()
+    }
 }
 
 fn with_priority(priority: i32) -> Precedence {
-    Precedence::default().with_priority(priority)
+    Precedence {
+        priority,
+        ..Precedence::default()
+    }
 }
 
 fn sheddable() -> Precedence {
-    with_priority(-1).with_sheddable(true)
+    Precedence {
+        is_sheddable: true,
+        ..with_priority(-1)
+    }
 }
 
 fn request_with(precedence: Precedence, text: u64, tokens: u32) -> Request {
-    request(text, tokens).with_precedence(precedence)
+    Request {
+        precedence,
+        ..request(text, tokens)
+    }
 }
 
 /// Lets prompts of these lengths wait for one engine. Returns their positions in the order in which
@@ -78,8 +90,9 @@ fn priority_outranks_size_and_age() {
 
 #[test]
 fn request_priority_orders_one_flow_but_not_the_priorities() {
-    let asking = |request_priority, priority| {
-        with_priority(priority).with_request_priority(request_priority)
+    let asking = |request_priority, priority| Precedence {
+        request_priority,
+        ..with_priority(priority)
     };
     let waiting = [
         (asking(i64::MIN, 0), 9000),
@@ -93,10 +106,10 @@ fn request_priority_orders_one_flow_but_not_the_priorities() {
 #[test]
 fn request_priority_orders_different_flows_only_if_it_may() {
     for (crosses_flows, expected) in [(false, 0..=1), (true, 3..=3)] {
-        let asking = |flow, request_priority| {
-            in_flow(flow)
-                .with_request_priority(request_priority)
-                .with_crosses_flows(crosses_flows)
+        let asking = |flow, request_priority| Precedence {
+            request_priority,
+            crosses_flows,
+            ..in_flow(flow)
         };
         let modest = (asking(1, 0), 9000);
         let pushy = (asking(2, 100), 9000);
@@ -244,7 +257,10 @@ fn short_prompts_of_rivals_do_not_wait_while_the_engine_has_slots() {
     let mut fleet = Fleet::new(&[USUAL]);
     fleet.submit_every(TICK, 100, |fleet| {
         let number = fleet.jobs.len();
-        let precedence = in_flow(number as u64 % 3).with_priority(number as i32 % 2);
+        let precedence = Precedence {
+            priority: number as i32 % 2,
+            ..in_flow(number as u64 % 3)
+        };
         Job::new(fleet.prompt(100), 200).with(precedence)
     });
     fleet.drain();
@@ -277,7 +293,10 @@ fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_al
     const PROMPTS: usize = 1000;
     let mut fleet = full_engine();
     fleet.drain();
-    let job_precedence = Precedence::default().with_outranked(true);
+    let job_precedence = Precedence {
+        is_outranked: true,
+        ..Precedence::default()
+    };
     let submit = |fleet: &mut Fleet, precedence| {
         let prompt = fleet.prompt(100);
         let mut job = Job::new(prompt, 200).with(precedence);
@@ -332,7 +351,10 @@ fn sheddable_request_is_refused_behind_a_long_queue_and_leaves_nothing() {
     for queue_timeout in [30 * SECOND, Duration::ZERO] {
         let mut rig = Rig::new(1);
         let submit = |rig: &mut Rig, precedence, text| {
-            let request = request_with(precedence, text, 20_000).with_queue_timeout(queue_timeout);
+            let request = Request {
+                queue_timeout,
+                ..request_with(precedence, text, 20_000)
+            };
             rig.submit(request, &only(0))
         };
         for text in 1..=20 {
@@ -390,7 +412,10 @@ fn sheddable_request_is_not_refused_for_its_own_number_of_sequences() {
     for sequences in [2, 16, 1000] {
         let mut fleet = full_engine();
         fleet.drain();
-        let request = request_with(sheddable(), 1000, 100).with_sequences(sequences);
+        let request = Request {
+            sequences,
+            ..request_with(sheddable(), 1000, 100)
+        };
         fleet.rig.assign(request, &only(0));
     }
 }
@@ -424,7 +449,10 @@ fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
     for (tokens, sequences) in [(500_000, 1), (30_000, 1000)] {
         let mut rig = Rig::new(1);
         let first = flood_behind(&mut rig, request_with(in_flow(1), 1, 30_000));
-        let huge = request_with(in_flow(2), 2, tokens).with_sequences(sequences);
+        let huge = Request {
+            sequences,
+            ..request_with(in_flow(2), 2, tokens)
+        };
         let huge = rig.enqueue(huge, &only(0));
         departures_before(&mut rig, first, huge);
         let late = rig.enqueue(request_with(in_flow(3), 3, 30_000), &only(0));
@@ -436,7 +464,10 @@ fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
 fn flow_gains_nothing_by_requests_that_do_not_end_as_expected() {
     for ending in [Ending::Cancelled, Ending::Failed, Ending::Served] {
         let mut rig = Rig::new(1);
-        let huge = request_with(in_flow(1), 1, 30_000).with_sequences(1000);
+        let huge = Request {
+            sequences: 1000,
+            ..request_with(in_flow(1), 1, 30_000)
+        };
         let huge = flood_behind(&mut rig, huge);
         let other = rig.enqueue(request_with(in_flow(2), 2, 30_000), &only(0));
         rig.scheduler.record_output(rig.now, huge, 1);
@@ -469,11 +500,17 @@ fn flow_whose_clients_leave_before_the_first_token_pays_for_their_prompts() {
 
 #[test]
 fn urgent_prompt_does_not_wait_for_less_urgent_ones_in_the_backlog_of_an_engine() {
-    let within_flow = Precedence::default().with_request_priority(1);
+    let within_flow = Precedence {
+        request_priority: 1,
+        ..Precedence::default()
+    };
     for urgent in [with_priority(1), within_flow] {
         let mut rig = Rig::new(1);
         for text in 1..=5 {
-            let overdue = request(text, 20_000).with_queue_timeout(Duration::ZERO);
+            let overdue = Request {
+                queue_timeout: Duration::ZERO,
+                ..request(text, 20_000)
+            };
             rig.send(overdue, &only(0));
         }
         rig.enqueue(request(6, 20_000), &only(0));
@@ -508,9 +545,11 @@ fn flood_without_match_or_streaming_waits_for_a_rival_unless_the_engine_keeps_up
     let mut rig = Rig::new(1);
     rig.read(0, 0);
     rig.serve(request_with(in_flow(2), 1, 100), &only(0));
-    let unseen = Request::unmatched(20_000)
-        .with_queue_timeout(30 * SECOND)
-        .with_precedence(in_flow(1));
+    let unseen = Request {
+        queue_timeout: 30 * SECOND,
+        precedence: in_flow(1),
+        ..Request::unmatched(20_000)
+    };
     for _ in 0..10 {
         rig.submit(unseen.clone(), &only(0));
     }
@@ -523,10 +562,10 @@ fn flood_without_match_or_streaming_waits_for_a_rival_unless_the_engine_keeps_up
 fn claimed_age_orders_its_flow_and_gains_nothing_over_other_flows() {
     let order = |flows: [u64; 3]| {
         let ages = [0, 100, 1_000_000];
-        leaving_order(&[0, 1, 2].map(|number| {
-            request_with(in_flow(flows[number]), 2 + number as u64, 20_000)
-                .with_age(ages[number] * SECOND)
-                .with_queue_timeout(Duration::MAX)
+        leaving_order(&[0, 1, 2].map(|number| Request {
+            age: ages[number] * SECOND,
+            queue_timeout: Duration::MAX,
+            ..request_with(in_flow(flows[number]), 2 + number as u64, 20_000)
         }))
     };
     assert_eq!(order([1, 1, 1]), [2, 1, 0]);
@@ -537,7 +576,10 @@ fn claimed_age_orders_its_flow_and_gains_nothing_over_other_flows() {
 fn long_prompt_without_a_deadline_does_not_starve_behind_a_minute_of_short_ones() {
     let mut fleet = Fleet::new(&[USUAL]);
     let submit = |fleet: &mut Fleet, tokens| {
-        let outranked = Precedence::default().with_outranked(true);
+        let outranked = Precedence {
+            is_outranked: true,
+            ..Precedence::default()
+        };
         let mut job = Job::new(fleet.prompt(tokens), 1).with(outranked);
         job.request.queue_timeout = Duration::MAX;
         fleet.submit(job)

@@ -88,7 +88,10 @@ fn in_cooldown(rig: &Rig, count: u32) -> Vec<u32> {
 /// Adds that these engines have `PREFIX` on their host tiers.
 fn with_sources(offer: Offer, sources: &[u32]) -> Offer {
     let prefixes = sources.iter().map(|source| (EngineId(*source), PREFIX));
-    offer.with_host_prefixes(prefixes.collect())
+    Offer {
+        host_prefixes: prefixes.collect(),
+        ..offer
+    }
 }
 
 fn pull_source(assignment: &Assignment) -> Option<u32> {
@@ -98,7 +101,10 @@ fn pull_source(assignment: &Assignment) -> Option<u32> {
 /// Submits a new conversation that only `puller` may serve, and returns the source of its plan.
 fn begin(rig: &mut Rig, source: u32, puller: u32) -> Option<u32> {
     let text = 1000 + rig.last().0;
-    let request = request(text, TOKENS).with_queue_timeout(Duration::ZERO);
+    let request = Request {
+        queue_timeout: Duration::ZERO,
+        ..request(text, TOKENS)
+    };
     pull_source(&rig.assign(request, &with_sources(only(puller), &[source])))
 }
 
@@ -202,8 +208,10 @@ fn only_the_host_tier_beyond_the_own_match_is_pulled() {
         (7900, 8000, 0),
     ] {
         let mut rig = connected(2);
-        let offer = excluding(&cached(&[PREFIX, own]), &[0])
-            .with_host_prefixes([(EngineId(0), on_host)].into_iter().collect());
+        let offer = Offer {
+            host_prefixes: [(EngineId(0), on_host)].into_iter().collect(),
+            ..excluding(&cached(&[PREFIX, own]), &[0])
+        };
         let assignment = rig.assign(request(1, TOKENS), &offer);
         assert_eq!(assignment.plan.pulled_tokens(), pulled);
         assert_eq!(assignment.plan.first().cached.all, own);
@@ -220,11 +228,15 @@ fn earlier_turn_is_pulled_beyond_the_matched_prefix_and_its_lack_blames_no_sourc
         (KNOWN, KNOWN, PREFIX - KNOWN),
     ] {
         let mut rig = with_fast_links(2);
-        let turn = request(1, TOKENS)
-            .with_known_tokens(KNOWN)
-            .with_hint(Hint::Sent(EngineId(0), PREFIX + 1));
-        let offer = excluding(&cached(&[on_host, own]), &[0])
-            .with_host_prefixes([(EngineId(0), on_host)].into_iter().collect());
+        let turn = Request {
+            known_tokens: KNOWN,
+            hint: Some(Hint::Sent(EngineId(0), PREFIX + 1)),
+            ..request(1, TOKENS)
+        };
+        let offer = Offer {
+            host_prefixes: [(EngineId(0), on_host)].into_iter().collect(),
+            ..excluding(&cached(&[on_host, own]), &[0])
+        };
         assert_eq!(rig.assign(turn, &offer).plan.pulled_tokens(), pulled);
         rig.scheduler
             .record_cached_tokens(rig.now, rig.last(), on_host);
@@ -250,7 +262,13 @@ fn prefill_engine_of_a_pair_pulls() {
 fn fallbacks_are_ranked_without_pulls() {
     let mut rig = with_fast_links(3);
     occupy_holder(&mut rig);
-    let assignment = rig.assign(request(1, TOKENS).with_fallbacks(1), &held_by_first(3));
+    let assignment = rig.assign(
+        Request {
+            fallbacks: 1,
+            ..request(1, TOKENS)
+        },
+        &held_by_first(3),
+    );
     assert_eq!(pull_source(&assignment), Some(0));
     assert_eq!(assignment.fallbacks, [EngineId(0)]);
 }
@@ -310,7 +328,10 @@ fn waiting_request_names_no_source_that_has_gone() {
 fn request_with_an_adapter_never_pulls() {
     let mut rig = connected(2);
     let assignment = rig.assign(
-        request(1, TOKENS).with_adapter(7),
+        Request {
+            adapter: Some(7),
+            ..request(1, TOKENS)
+        },
         &with_sources(only(1), &[0]),
     );
     assert_eq!(pull_source(&assignment), None);
@@ -372,7 +393,10 @@ fn conversation_and_prompt_in_flight_follow_the_puller() {
     let branch = rig.assign(prompt.followed_by(2, 100).request(), &offer);
     assert_eq!(branch.placement().plan, Plan::serve(EngineId(puller)));
 
-    let unmatched = Request::unmatched(TOKENS + 100).with_conversation(1);
+    let unmatched = Request {
+        conversation: Some(1),
+        ..Request::unmatched(TOKENS + 100)
+    };
     assert_eq!(rig.send(unmatched, &empty(3)), puller);
 }
 
@@ -458,7 +482,10 @@ fn fixed_time_and_time_for_a_token_are_learnt_despite_false_reports() {
         } else {
             100_000
         };
-        let offer = only(1).with_host_prefixes([(EngineId(0), tokens)].into_iter().collect());
+        let offer = Offer {
+            host_prefixes: [(EngineId(0), tokens)].into_iter().collect(),
+            ..only(1)
+        };
         let assignment = rig.assign(request(round.into(), tokens), &offer);
         assert_eq!(pull_source(&assignment), Some(0));
         let time = match round % 30 {

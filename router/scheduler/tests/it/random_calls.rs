@@ -118,12 +118,14 @@ impl Run {
     }
 
     fn any_precedence(&mut self) -> Precedence {
-        Precedence::default()
-            .with_priority(self.number_below(2) as i32)
-            .with_flow(FlowId(self.random.u64(..3)))
-            .with_request_priority(self.random.choice([0, 0, 1, i64::MIN, i64::MAX]).unwrap())
-            .with_crosses_flows(self.one_in(4))
-            .with_sheddable(self.one_in(8))
+        Precedence {
+            priority: self.number_below(2) as i32,
+            flow: FlowId(self.random.u64(..3)),
+            request_priority: self.random.choice([0, 0, 1, i64::MIN, i64::MAX]).unwrap(),
+            crosses_flows: self.one_in(4),
+            is_sheddable: self.one_in(8),
+            ..Precedence::default()
+        }
     }
 
     fn any_request(&mut self) -> Request {
@@ -134,24 +136,24 @@ impl Run {
             Hint::Agreed(self.any_engine()),
             Hint::Sent(self.any_engine(), self.number_below(9000)),
         ];
-        let mut request = prompt
-            .request()
-            .with_sequences(self.number_below(4))
-            .with_max_output_tokens(self.random.bool().then(|| self.number_below(2000)))
-            .with_adapter(self.one_in(5).then(|| self.random.u64(..8)))
-            .with_hint(self.one_in(4).then(|| self.random.choice(hints).unwrap()))
-            .with_precedence(self.any_precedence())
-            .with_queue_timeout(self.number_below(8) * SECOND)
-            .with_admission(self.one_in(2))
-            .with_age(self.number_below(3) * SECOND)
-            .with_deadline_action(
-                self.random
-                    .choice([DeadlineAction::Send, DeadlineAction::Refuse])
-                    .unwrap(),
-            )
-            .with_streamed(self.random.bool())
-            .with_always_split(self.one_in(4))
-            .with_fallbacks(self.number_below(4) as usize);
+        let mut request = Request {
+            sequences: self.number_below(4),
+            max_output_tokens: self.random.bool().then(|| self.number_below(2000)),
+            adapter: self.one_in(5).then(|| self.random.u64(..8)),
+            hint: self.one_in(4).then(|| self.random.choice(hints).unwrap()),
+            precedence: self.any_precedence(),
+            queue_timeout: self.number_below(8) * SECOND,
+            needs_admission: self.one_in(2),
+            age: self.number_below(3) * SECOND,
+            at_deadline: self
+                .random
+                .choice([DeadlineAction::Send, DeadlineAction::Refuse])
+                .unwrap(),
+            is_streamed: self.random.bool(),
+            always_split: self.one_in(4),
+            fallbacks: self.number_below(4) as usize,
+            ..prompt.request()
+        };
         if self.one_in(4) {
             request.policy = *self.random.choice(Policy::ALL).unwrap();
         }
@@ -257,9 +259,11 @@ impl Run {
         };
         let matched = self.some_engines(3).into_iter();
         let matches = matched.map(|candidate| (candidate.engine, self.any_cached()));
-        let mut offer = Offer::new(Arc::new(submitted.candidates.iter().cloned().collect()))
-            .with_excluded(submitted.excluded.clone())
-            .with_matches(matches.collect());
+        let mut offer = Offer {
+            excluded: submitted.excluded.clone(),
+            matches: matches.collect(),
+            ..Offer::new(Arc::new(submitted.candidates.iter().cloned().collect()))
+        };
         if self.pulling != Pulling::Off {
             offer.host_prefixes = submitted.host_prefixes.clone();
         }
@@ -295,7 +299,10 @@ impl Run {
             tokens: self.number_below(9000),
         };
         let plan = plan.with_pull(self.one_in(4).then_some(pull));
-        let placement = Placement::new(plan).with_cached(self.any_cached());
+        let placement = Placement {
+            cached: self.any_cached(),
+            ..Placement::new(plan)
+        };
         let request = self.any_request();
         self.scheduler.announce(self.now, id, request, placement);
         if self.scheduler.placement(id).is_some() {
@@ -537,7 +544,6 @@ impl Run {
                 );
                 assert!(!retry_after.is_zero());
             }
-            Ok(other) => panic!("{id:?} got {other:?}"),
             Err(NoEngine { .. }) => {
                 let can_decode = |candidate: &Candidate| candidate.role != EngineRole::Prefill;
                 assert!(!usable.iter().any(can_decode), "{id:?} had {usable:?}");

@@ -170,10 +170,12 @@ impl Prompt {
 
     /// Returns a streamed request that may wait.
     pub(crate) fn request(&self) -> Request {
-        Request::matched(self.tokens)
-            .with_prefix(Prefix::new(&self.hashes, BLOCK_TOKENS, 0))
-            .with_conversation(self.conversation)
-            .with_queue_timeout(DEFAULT_QUEUE_TIMEOUT)
+        Request {
+            prefix: Prefix::new(&self.hashes, BLOCK_TOKENS, 0),
+            conversation: Some(self.conversation),
+            queue_timeout: DEFAULT_QUEUE_TIMEOUT,
+            ..Request::matched(self.tokens)
+        }
     }
 }
 
@@ -186,8 +188,10 @@ pub(crate) fn request(text: u64, tokens: u32) -> Request {
 pub(crate) fn cached(tokens: &[u32]) -> Offer {
     let engines = (0..tokens.len() as u32).map(EngineId);
     let lengths = tokens.iter().copied().map(Cached::on_device);
-    Offer::new(Arc::new(engines.clone().map(Candidate::new).collect()))
-        .with_matches(engines.zip(lengths).collect())
+    Offer {
+        matches: engines.clone().zip(lengths).collect(),
+        ..Offer::new(Arc::new(engines.map(Candidate::new).collect()))
+    }
 }
 
 /// Offers this many engines, which have nothing of the prompt.
@@ -204,18 +208,22 @@ pub(crate) fn only(engine: u32) -> Offer {
 
 /// Offers the engines from 0 upwards, each with its role, its group and its cached tokens.
 pub(crate) fn in_groups(members: &[(EngineRole, &str, u32)]) -> Offer {
-    let candidates = (0..).zip(members).map(|(number, member)| {
-        Candidate::new(EngineId(number))
-            .with_role(member.0)
-            .with_group(Arc::<str>::from(member.1))
+    let candidates = (0..).zip(members).map(|(number, member)| Candidate {
+        role: member.0,
+        group: Some(Arc::<str>::from(member.1)),
+        ..Candidate::new(EngineId(number))
     });
     let lengths: Vec<_> = members.iter().map(|member| member.2).collect();
-    Offer::new(Arc::new(candidates.collect())).with_matches(cached(&lengths).matches)
+    Offer {
+        matches: cached(&lengths).matches,
+        ..Offer::new(Arc::new(candidates.collect()))
+    }
 }
 
 /// Returns the offer without some of its engines.
 pub(crate) fn excluding(offer: &Offer, engines: &[u32]) -> Offer {
-    offer
-        .clone()
-        .with_excluded(engines.iter().copied().map(EngineId).collect())
+    Offer {
+        excluded: engines.iter().copied().map(EngineId).collect(),
+        ..offer.clone()
+    }
 }

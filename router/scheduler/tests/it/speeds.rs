@@ -41,7 +41,10 @@ fn equal_engines_with_different_prompts_are_equally_fast() {
 /// match.
 fn serve_embeddings(rig: &mut Rig, seconds: [u32; 2]) {
     for (engine, seconds) in (0..).zip(seconds) {
-        let embedding = Request::unmatched(10_000).with_max_output_tokens(1);
+        let embedding = Request {
+            max_output_tokens: Some(1),
+            ..Request::unmatched(10_000)
+        };
         rig.send(embedding, &only(engine));
         rig.now += seconds * SECOND;
         rig.finish(rig.last(), Ending::Served);

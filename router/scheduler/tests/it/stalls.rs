@@ -23,10 +23,16 @@ fn stall(rig: &mut Rig, engine: u32, request: Request) -> RequestId {
 #[test]
 fn retry_leaves_a_hung_rank_whatever_ties_it_there() {
     let turn = Prompt::new(1, 3000);
-    let unmatched = Request::unmatched(3000).with_conversation(1);
+    let unmatched = Request {
+        conversation: Some(1),
+        ..Request::unmatched(3000)
+    };
     for (request, offer) in [(turn.request(), cached(&[2900, 0])), (unmatched, empty(2))] {
         for is_streamed in [true, false] {
-            let request = request.clone().with_streamed(is_streamed);
+            let request = Request {
+                is_streamed,
+                ..request.clone()
+            };
             let mut rig = Rig::new(2);
             let hanging = stall(&mut rig, HUNG, request.clone());
             // The engine has sent a stream's status before its client leaves.

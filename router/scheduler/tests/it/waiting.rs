@@ -82,7 +82,10 @@ fn wait_ends_with_the_requests_own_timeout() {
     let mut rig = Rig::new(1);
     rig.send(request(1, ENDLESS_TOKENS), &only(0));
     for (text, seconds) in [(2, 30), (3, 5)] {
-        let impatient = request(text, 9000).with_queue_timeout(seconds * SECOND);
+        let impatient = Request {
+            queue_timeout: seconds * SECOND,
+            ..request(text, 9000)
+        };
         rig.enqueue(impatient, &only(0));
     }
     assert_eq!(rig.pass(5 * SECOND - TICK), []);
@@ -101,8 +104,17 @@ fn deadline_includes_the_age_and_has_the_requested_action() {
     for action in [DeadlineAction::Send, DeadlineAction::Refuse] {
         let mut rig = Rig::new(1);
         rig.send(request(1, ENDLESS_TOKENS), &only(0));
-        let resubmitted = request(2, 9000).with_age(25 * SECOND);
-        rig.enqueue(resubmitted.with_deadline_action(action), &only(0));
+        let resubmitted = Request {
+            age: 25 * SECOND,
+            ..request(2, 9000)
+        };
+        rig.enqueue(
+            Request {
+                at_deadline: action,
+                ..resubmitted
+            },
+            &only(0),
+        );
         assert_eq!(rig.pass(5 * SECOND - TICK), []);
         match (&rig.scheduler.dispatch(rig.now + TICK)[..], action) {
             ([(_, Ok(Decision::Assigned(assignment)))], DeadlineAction::Send) => {
@@ -120,7 +132,10 @@ fn engine_number_is_not_reused_while_a_waiting_request_names_it() {
     for engine in [0, 1] {
         rig.send(request(engine.into(), ENDLESS_TOKENS), &only(engine));
     }
-    let unlimited = request(3, 9000).with_queue_timeout(Duration::MAX);
+    let unlimited = Request {
+        queue_timeout: Duration::MAX,
+        ..request(3, 9000)
+    };
     let waiting = rig.enqueue(unlimited, &crate::rig::empty(2));
     let removed = kvindex_scheduler::EngineId(1);
     rig.scheduler.remove_engine(rig.now, removed);
@@ -134,11 +149,17 @@ fn engine_number_is_not_reused_while_a_waiting_request_names_it() {
 #[test]
 fn request_does_not_wait_without_a_timeout_or_under_another_policy() {
     let mut rig = busy_with(ENDLESS_TOKENS);
-    let without_timeout = request(3, 9000).with_queue_timeout(Duration::ZERO);
+    let without_timeout = Request {
+        queue_timeout: Duration::ZERO,
+        ..request(3, 9000)
+    };
     rig.assign(without_timeout, &only(0));
     let policies = [Policy::Random, Policy::RoundRobin, Policy::LengthBuckets];
     for (text, policy) in (4..).zip(policies) {
-        let under_policy = request(text, 9000).with_policy(policy);
+        let under_policy = Request {
+            policy,
+            ..request(text, 9000)
+        };
         rig.assign(under_policy, &only(0));
     }
 }
@@ -147,9 +168,11 @@ fn request_does_not_wait_without_a_timeout_or_under_another_policy() {
 fn no_request_waits_behind_a_prompt_whose_end_will_not_be_seen() {
     for is_streamed in [true, false] {
         let mut rig = Rig::new(1);
-        let blind = request(1, 50_000)
-            .with_known_tokens(0)
-            .with_streamed(is_streamed);
+        let blind = Request {
+            known_tokens: 0,
+            is_streamed,
+            ..request(1, 50_000)
+        };
         rig.send(blind, &only(0));
         let waits = rig.submit(request(2, 9000), &only(0)).is_none();
         assert_eq!(waits, is_streamed);
@@ -171,7 +194,10 @@ fn prompt_whose_end_is_not_seen_leaves_the_backlog_after_its_expected_time() {
 
 #[test]
 fn no_request_waits_for_an_index_that_misses_prompts_until_it_shows_them_again() {
-    let unstreamed = |text| request(text, 9000).with_streamed(false);
+    let unstreamed = |text| Request {
+        is_streamed: false,
+        ..request(text, 9000)
+    };
     for is_served in [true, false] {
         let mut rig = Rig::new(1);
         rig.send(unstreamed(0), &only(0));

@@ -186,22 +186,26 @@ impl Gateway {
         accepted.offered = allowed.to_vec();
         let queue_timeout = accepted.queue_timeout;
         let placed = &case.orders[order];
-        let precedence = Precedence::default()
-            .with_flow(FlowId(placed.request.client.flow))
-            .with_priority((case.has_priorities && placed.is_interactive()).into())
-            .with_outranked(case.has_priorities && !placed.is_interactive());
+        let precedence = Precedence {
+            flow: FlowId(placed.request.client.flow),
+            priority: (case.has_priorities && placed.is_interactive()).into(),
+            is_outranked: case.has_priorities && !placed.is_interactive(),
+            ..Precedence::default()
+        };
         let request = &placed.request;
         let spec = network.case.fleet[0];
         let block_tokens = spec.block_tokens as u32;
-        let described = scheduler::Request::matched(request.tokens as u32)
-            .with_prefix(Prefix::new(&request.blocks, block_tokens, 0))
-            .with_max_output_tokens((spec.stages == Stages::Prefill).then_some(1))
-            .with_conversation(request.conversation)
-            .with_precedence(precedence)
-            .with_age(Duration::from_secs_f64(network.now - placed.at_s))
-            .with_queue_timeout(queue_timeout.unwrap_or_default())
-            .with_admission(case.has_admission && queue_timeout.is_some())
-            .with_streamed(placed.is_streamed());
+        let described = scheduler::Request {
+            prefix: Prefix::new(&request.blocks, block_tokens, 0),
+            max_output_tokens: (spec.stages == Stages::Prefill).then_some(1),
+            conversation: Some(request.conversation),
+            precedence,
+            age: Duration::from_secs_f64(network.now - placed.at_s),
+            queue_timeout: queue_timeout.unwrap_or_default(),
+            needs_admission: case.has_admission && queue_timeout.is_some(),
+            is_streamed: placed.is_streamed(),
+            ..scheduler::Request::matched(request.tokens as u32)
+        };
         let engines = self.candidates.engines().iter();
         let match_at = |engine: EngineId| {
             let blocks = network.servers[engine.index()]
@@ -211,9 +215,11 @@ impl Gateway {
         };
         let is_excluded =
             |engine: &EngineId| !allowed.contains(&self.keys[case.engine(engine.index())]);
-        let offer = Offer::new(Arc::clone(&self.candidates))
-            .with_excluded(engines.clone().filter(is_excluded).collect())
-            .with_matches(engines.map(match_at).collect());
+        let offer = Offer {
+            excluded: engines.clone().filter(is_excluded).collect(),
+            matches: engines.map(match_at).collect(),
+            ..Offer::new(Arc::clone(&self.candidates))
+        };
         let submitted = self
             .scheduler
             .submit(network.time(), request_id(order), described, offer);

@@ -570,7 +570,6 @@ impl InFlight {
         }
     }
 
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn release(&mut self, ending: Ending) {
         let Some(Reservations {
             mut local, shared, ..
@@ -593,8 +592,6 @@ impl InFlight {
             Ending::Served | Ending::Expired => self.report_usage(shared, output_tokens),
             Ending::Cancelled => shared.cancel(),
             Ending::Failed => shared.fail(),
-            // Ends the reservation, and blames no engine.
-            _ => drop(shared),
         }
     }
 
