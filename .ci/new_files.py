@@ -30,7 +30,8 @@ def is_shell(path: Path) -> bool:
 
 
 def is_python_source(path: Path) -> bool:
-    return path.suffix == ".py" and not path.name.startswith(("test_", "conftest"))
+    is_test = path.parts[0] == "testing" or path.name.startswith(("test_", "conftest"))
+    return path.suffix == ".py" and not is_test
 
 
 def install(tool: str) -> Path:

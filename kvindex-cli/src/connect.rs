@@ -105,20 +105,24 @@ impl ServerArgs {
 
     /// Checks whether a failed call reached something other than a kvindex node. If so, replaces
     /// the error with one that identifies that server.
-    pub(crate) async fn diagnose(&self, error: anyhow::Error) -> anyhow::Error {
+    pub(crate) async fn diagnose(&self, mut error: anyhow::Error) -> anyhow::Error {
         let Some(symptom) = error.downcast_ref().and_then(Failure::symptom) else {
             return error;
         };
         let found =
             wrong_server::describe(self.address(), self.default_scheme(), symptom, self.timeout);
-        match (found.await, error.downcast_ref()) {
-            (Diagnosis::WrongServer(message), _) => Failure::WrongServer(message).into(),
-            // Leave out the question whether a node is running.
-            (Diagnosis::MayBeNode, Some(Failure::Unreachable { reason, .. })) => {
-                Failure::WrongServer(reason.clone()).into()
-            }
-            (Diagnosis::MayBeNode | Diagnosis::Silent, _) => error,
+        let found = found.await;
+        if let Diagnosis::WrongServer(message) = found {
+            return Failure::WrongServer(message).into();
         }
+        // Leave out the question whether a node is running, but keep the error's context.
+        if let Diagnosis::MayBeNode = found
+            && let Some(failure) = error.downcast_mut()
+            && let Failure::Unreachable { reason, .. } = failure
+        {
+            *failure = Failure::WrongServer(std::mem::take(reason));
+        }
+        error
     }
 }
 

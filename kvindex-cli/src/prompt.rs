@@ -472,7 +472,11 @@ impl PromptConverter<'_> {
         // The API promises that a message begins with its field.
         if let Err(CallError::Refused { message, .. }) = &mut response
             && message.starts_with("model: ")
-            && !self.args.models(self.client, self.server).await?.is_empty()
+            && self
+                .args
+                .models(self.client, self.server)
+                .await
+                .is_ok_and(|known| !known.is_empty())
         {
             message.push_str("; choose one with --model");
         }

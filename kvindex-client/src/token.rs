@@ -45,7 +45,7 @@ fn read_header(path: &Path) -> Result<MetadataValue<Ascii>, ConnectError> {
     if text.trim().is_empty() {
         return Err(unusable("is empty".into()));
     }
-    header(&text)
+    header(&text).map_err(|_| unusable("has a line break or a control character".into()))
 }
 
 impl fmt::Debug for Token {

@@ -22,11 +22,11 @@ use kvindex_core::{DpRank, SequenceHash, Tier, WorkerId, WorkerSpec};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::counts::ComputedTokens;
 use super::curve::{AgeHistogram, BlockAge};
-use super::self_check::prompt_checks::{Hashing, WatchFilter, block_key};
+use super::keys::name_hash;
+use super::prompt_checks::{Hashing, WatchFilter, block_key};
 use super::{MAX_HISTORY, RECENT_MS, RETENTION_MS};
 
 /// Maximum number of copies visited for one index update (*command*), query or router report. Only
@@ -73,10 +73,6 @@ pub(super) fn stream_key(stream: StreamRef<'_>) -> StreamKey {
         worker: name_hash(Some(stream.worker.as_str())),
         dp_rank: stream.dp_rank,
     }
-}
-
-pub(super) fn name_hash(name: Option<&str>) -> u64 {
-    name.map_or(0, |name| xxh3_64(name.as_bytes()))
 }
 
 /// Returns true if the worker receives the blocks of prompts from prefill workers.

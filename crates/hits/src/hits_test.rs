@@ -51,7 +51,7 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
             Some(_) => Tier::External,
         };
         let mut changes = hits.collector(worker(words[0]).into());
-        changes.device_hashing = Some(self_check::prompt_checks::Hashing {
+        changes.device_hashing = Some(prompt_checks::Hashing {
             block_size: 1,
             scheme: HashScheme::default(),
             group_blocks: 1,
@@ -349,7 +349,7 @@ fn a_request_that_fails_after_a_long_wait_is_no_longer_missing() {
     let sample = miss(&hits, 0..10, 1);
     apply(&hits, "a stores", 30..40, 2);
     hits.expire_checks(80_000, |_| Some(TrustState::Live));
-    let window = kvindex_traffic::Window::ending_with(engines::step_at(90_000), 10);
+    let window = kvindex_traffic::Window::ending_with(keys::step_at(90_000), 10);
     let missing = || hits.check_sums(window)[0].1.missing;
     assert_eq!(missing(), 1);
     let report = RouteReport {
@@ -490,7 +490,7 @@ fn a_prefix_is_checked_unless_it_is_an_estimate_or_the_model_is_hybrid() {
             context,
             1,
         );
-        let window = kvindex_traffic::Window::ending_with(engines::step_at(1), 1);
+        let window = kvindex_traffic::Window::ending_with(keys::step_at(1), 1);
         let open = hits.check_sums(window)[0].1.waiting;
         assert_eq!(open, u32::from(!is_scheduled && !has_hybrid));
     }

@@ -4,7 +4,7 @@
 //! `history.rs` tracks a share of the blocks, selected by hash, through the engines' events.
 //! `sampler.rs` selects a few queries per second, the *samples*. `model.rs` compares each sample
 //! with the history and with the router's reports. `prefixes.rs` counts the most frequent prefixes
-//! of the samples. `requests.rs` groups the requests by how much of them was queried. `engines.rs`
+//! of the samples. `requests.rs` groups the requests by how much of them was queried. `engines/`
 //! follows the engines' own counters. `losses.rs` sums what gateways report about turns that have
 //! lost their prefix. `counts.rs` adds up the results, `curve.rs` extends them to other cache
 //! sizes, and `rate.rs` decides which hit rate is shown. `advice.rs` puts all that into words.
@@ -22,12 +22,14 @@ mod counts;
 mod curve;
 mod engines;
 mod history;
+mod keys;
 mod loss_advice;
 mod losses;
 mod matches;
 mod messages;
 mod model;
 mod prefixes;
+mod prompt_checks;
 mod rate;
 mod repeats;
 mod requests;

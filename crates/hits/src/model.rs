@@ -27,17 +27,16 @@ use super::engines::{
     BlockEvidence, EngineCounters, EventSupply, KnownEngines, PromptShape, StreamCounts,
 };
 use super::history::{
-    BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
+    BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, stream_key,
 };
+use super::keys::name_hash;
 use super::losses::ReportedLoss;
 use super::matches::{FleetMatch, FleetMatches};
 use super::prefixes::{HotPrefix, SampledQuery, Sketch};
+use super::prompt_checks::{CheckedQuery, PromptChecks, PromptProof, RouteProgress, WatchFilter};
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
 use super::requests::{CountedEnds, NO_EVENTS, QueryScope, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
-use super::self_check::prompt_checks::{
-    CheckedQuery, PromptChecks, PromptProof, RouteProgress, WatchFilter,
-};
 use super::self_check::{CheckResult, CheckSums, EngineEvidence};
 
 /// How long a sample waits for its reports.

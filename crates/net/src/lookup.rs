@@ -27,6 +27,8 @@ const LOOKUPS_OF_TENANTS: usize = 32;
 const BACKGROUND_LOOKUPS_OF_TENANTS: usize = 8;
 /// Maximum concurrent lookups for the process itself. Tenants cannot delay these.
 const LOOKUPS_OF_PROCESS: usize = 8;
+/// Maximum concurrent lookups for a gateway's engines, of which it may have hundreds.
+const LOOKUPS_OF_ENGINES: usize = 32;
 /// Duration from which a lookup counts as slow.
 const SLOW_LOOKUP: Duration = Duration::from_secs(1);
 /// Maximum number of names whose lookup speed is remembered. When the table is full, it is cleared,
@@ -47,6 +49,8 @@ pub enum NameOwner {
     /// The process itself, for the names in its settings, such as those of its peers.
     #[default]
     Process,
+    /// A gateway, for the names of its engines.
+    Engines,
     /// A tenant, for the names of its workers.
     Tenant(String),
 }
@@ -128,6 +132,7 @@ impl LookupLimit {
 /// The lookup limits of the process and of each tenant.
 struct OwnerLimits {
     process: LookupLimit,
+    engines: LookupLimit,
     all_tenants: LookupLimit,
     tenants: Mutex<HashMap<String, LookupLimit>>,
 }
@@ -136,6 +141,7 @@ impl OwnerLimits {
     fn new(lookups_of_tenants: usize) -> Self {
         Self {
             process: LookupLimit::new(LOOKUPS_OF_PROCESS),
+            engines: LookupLimit::new(LOOKUPS_OF_ENGINES),
             all_tenants: LookupLimit::new(lookups_of_tenants),
             tenants: Mutex::default(),
         }
@@ -143,8 +149,10 @@ impl OwnerLimits {
 
     /// Returns the semaphores that a lookup for `owner` must acquire, most restrictive first.
     fn parts(&self, owner: &NameOwner, speed: NameSpeed) -> Vec<Arc<Semaphore>> {
-        let NameOwner::Tenant(tenant) = owner else {
-            return self.process.parts(speed);
+        let tenant = match owner {
+            NameOwner::Process => return self.process.parts(speed),
+            NameOwner::Engines => return self.engines.parts(speed),
+            NameOwner::Tenant(tenant) => tenant,
         };
         let mut tenants = self.tenants.lock();
         if !tenants.contains_key(tenant) {

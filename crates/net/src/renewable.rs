@@ -6,6 +6,7 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use crate::file_watcher::READ_INTERVAL;
+use crate::log_throttle::LogThrottle;
 
 /// A credential from files. Clones share the value.
 ///
@@ -21,8 +22,8 @@ struct Shared<T> {
     /// `None` for a value that never changes.
     update: Option<Update<T>>,
     last: Mutex<T>,
-    /// The error of the last read, so that it is reported only once.
     last_error: Mutex<Option<String>>,
+    failure_log: LogThrottle,
 }
 
 /// The result of reading the files again.
@@ -67,12 +68,14 @@ impl<T: Clone + Send + 'static> Renewable<T> {
             update,
             last: Mutex::new(value),
             last_error: Mutex::default(),
+            failure_log: LogThrottle::default(),
         }))
     }
 
     /// Reads the files again, and returns the last usable value.
     pub async fn current(&self) -> T {
-        log_refusal(self.renew().await);
+        self.renew().await;
+        self.0.log_failure();
         self.last()
     }
 
@@ -84,7 +87,8 @@ impl<T: Clone + Send + 'static> Renewable<T> {
 
     /// Reads the files every two seconds. Never returns.
     pub async fn watch(self) {
-        self.watch_with(log_refusal).await;
+        let shared = Arc::clone(&self.0);
+        self.watch_with(|_| shared.log_failure()).await;
     }
 
     /// Like [`Self::watch`], but passes each result to `report` and logs nothing.
@@ -125,11 +129,13 @@ impl<T: Clone> Shared<T> {
             Err(error) => Renewal::Refused(error),
         }
     }
-}
 
-fn log_refusal(renewal: Renewal) {
-    if let Renewal::Refused(error) = renewal {
-        tracing::warn!(%error, "file not reloaded; keeping its previous content");
+    fn log_failure(&self) {
+        if let Some(error) = &*self.last_error.lock()
+            && self.failure_log.is_due()
+        {
+            tracing::warn!(%error, "file not reloaded; keeping its previous content");
+        }
     }
 }
 

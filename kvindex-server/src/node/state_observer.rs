@@ -3,6 +3,7 @@
 //! A panic ends the handling of one event, and nothing else. So each event goes to the watchers
 //! first, and to the statistics last.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kvindex_core::internal::{ChangeEvent, ShardWriter};
@@ -21,7 +22,9 @@ pub(crate) struct NodeObserver<'a> {
     /// Changes buffered until the shard is unlocked, because their receivers take locks of their
     /// own.
     watched: Vec<FeedCollector>,
-    counted: Vec<(BlockChanges, Arc<ModelHits>)>,
+    counted: VecDeque<(BlockChanges, Arc<ModelHits>)>,
+    /// The statistics that are being updated, so that their panic loses no other model's changes.
+    updating: Option<Arc<ModelHits>>,
 }
 
 /// What is collected about the command that is being applied.
@@ -62,10 +65,17 @@ impl Observer for NodeObserver<'_> {
                 // One line is enough for a command, which may have thousands of changes.
                 self.current.counted = None;
                 node.metrics.record_panic();
+                let failed = self.updating.take();
+                let model = failed.as_ref().map(|hits| hits.model.as_str());
                 tracing::error!(
+                    model,
                     panic,
                     "statistics panicked; they may be wrong; report this bug"
                 );
+                if let Some(failed) = failed {
+                    self.counted.retain(|(_, hits)| !Arc::ptr_eq(hits, &failed));
+                    self.deliver();
+                }
             }
         }
     }
@@ -77,7 +87,8 @@ impl<'a> NodeObserver<'a> {
             node,
             current: CurrentCommand::default(),
             watched: Vec::new(),
-            counted: Vec::new(),
+            counted: VecDeque::new(),
+            updating: None,
         }
     }
 
@@ -119,8 +130,10 @@ impl<'a> NodeObserver<'a> {
         for changes in self.watched.drain(..).chain(unfinished) {
             self.node.feed.send(changes);
         }
-        for (changes, hits) in self.counted.drain(..) {
+        while let Some((changes, hits)) = self.counted.pop_front() {
+            let hits = self.updating.insert(hits);
             hits.apply(&changes, self.node.unix_ms());
+            self.updating = None;
         }
     }
 

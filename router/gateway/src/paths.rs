@@ -105,13 +105,16 @@ pub(crate) fn posted() -> impl Iterator<Item = &'static str> {
     with_prompt.chain(JSON_PATHS).chain(FORM_PATHS)
 }
 
-/// The message for a route that the router does not forward.
-pub const UNKNOWN_ROUTE: &str = "the router forwards only inference routes, such as POST /v1/chat/completions; \
-    check the method and the path, and call administrative routes at the engine";
+/// How the message for an unknown route begins. The command line recognizes a router by it.
+pub const UNKNOWN_ROUTE: &str = "the router forwards only";
 
 /// Returns the refusal for a route that is not on the allowlist.
 pub(crate) fn not_forwarded() -> Refusal {
-    Refusal::new(RefusalReason::OtherRoute, UNKNOWN_ROUTE)
+    let message = format!(
+        "{UNKNOWN_ROUTE} inference routes, such as POST /v1/chat/completions; \
+         check the method and the path, and call administrative routes at the engine"
+    );
+    Refusal::new(RefusalReason::OtherRoute, message)
 }
 
 /// Refuses a path that could lead to another route. For example, a proxy in front of an engine may

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use super::some_names;
 use crate::HitFinding;
-use crate::engines::step_at;
+use crate::keys::step_at;
 
 /// An entry expires this long after its last query.
 const EXPIRY_MS: u64 = 60_000;

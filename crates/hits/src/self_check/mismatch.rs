@@ -20,9 +20,9 @@
 
 use kvindex_traffic::{TimeStep, Window};
 
-use super::prompt_checks::{CheckSums, MAX_WAIT_MS, MIN_WAIT_MS};
 use super::{EngineEvidence, ModelVerdict, RouterEvidence};
 use crate::HitFinding;
+use crate::prompt_checks::{CheckSums, MAX_WAIT_MS, MIN_WAIT_MS};
 
 /// A *period* is the shortest run of at least this many time steps that has this many results. In
 /// less than a minute, nearly all queries may belong to a few conversations that run elsewhere.

@@ -1,8 +1,8 @@
 //! The rules of the *self-check*, which finds an index that runs but does not help.
 //!
 //! Routers fail open, so such an index causes no error. But engines should store the prompts that
-//! routers query (`prompt_checks.rs`, `mismatch.rs`) once these have left their queues
-//! (`queues.rs`), and announce what they compute (`stalls.rs`). `failed_queries.rs` counts the
+//! routers query (`../prompt_checks.rs`, `mismatch.rs`) once these have left their queues
+//! (`../engines/queues.rs`), and announce what they compute (`stalls.rs`). `failed_queries.rs` counts the
 //! queries that cannot match, and `stopped_queries.rs` notices when none arrive any more. No rule
 //! needs route reports. If the evidence fits two causes, a finding names both.
 //!
@@ -10,8 +10,6 @@
 
 mod failed_queries;
 mod mismatch;
-pub(super) mod prompt_checks;
-mod queues;
 #[cfg(test)]
 mod self_check_test;
 mod stalls;
@@ -21,10 +19,9 @@ use kvindex_core::WorkerId;
 use kvindex_traffic::{MAX_MINUTES, StepRing, TimeStep, Window};
 
 use super::HitFinding;
-use super::engines::step_at;
+use super::keys::step_at;
+pub use crate::prompt_checks::{CheckResult, CheckSums};
 pub use failed_queries::{FailedQueries, FailureSum, QueryFailure};
-pub use prompt_checks::{CheckResult, CheckSums};
-pub(super) use queues::QueueWatch;
 pub(super) use stalls::StallWatch;
 use stopped_queries::SteadyLoad;
 

@@ -9,9 +9,9 @@ use kvindex_ingest::TrustState;
 use kvindex_proto::v1::RequestState;
 use std::collections::VecDeque;
 
-use super::prompt_checks::Hashing;
 use super::*;
 use crate::engines::KnownEngines;
+use crate::prompt_checks::Hashing;
 use crate::{
     EngineCounters, EventProgress, EventSupply, FleetMatches, ModelHits, QueryContext, RouteReport,
     StreamCounts,

@@ -3,7 +3,7 @@
 use kvindex_traffic::Window;
 
 use super::{EngineEvidence, RouterEvidence};
-use crate::engines::step_at;
+use crate::keys::step_at;
 use crate::{HitFinding, RETENTION_MS};
 
 /// Time without a query or a `Schedule` call for the alarm. It outlasts a queue of a minute.

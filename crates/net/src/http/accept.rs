@@ -236,6 +236,23 @@ mod tests {
         assert_accepts(&listener, &gate).await;
     }
 
+    #[tokio::test]
+    async fn client_that_leaves_within_the_preface_is_noticed() {
+        use tokio::io::AsyncWriteExt;
+        let listener = crate::listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        client.write_all(b"PRI").await.unwrap();
+        drop(client);
+        let (stream, _) = listener.accept().await.unwrap();
+        let detected = tokio::time::timeout(Duration::from_secs(30), detect_protocol(&stream));
+        assert_eq!(
+            detected.await.unwrap().unwrap_err().kind(),
+            io::ErrorKind::UnexpectedEof
+        );
+    }
+
     #[test]
     fn accept_errors_include_a_remedy() {
         let of = |errno: Errno| remedy(&errno.into());

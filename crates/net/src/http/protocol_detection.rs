@@ -3,7 +3,7 @@
 
 use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 
 use super::tls;
@@ -50,7 +50,9 @@ pub(crate) async fn detect_protocol(stream: &TcpStream) -> io::Result<ClientProt
         let count = stream.peek(&mut head).await?;
         match classify(head.get(..count).unwrap_or_default()) {
             Some(protocol) => return Ok(protocol),
-            None if count == 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            None if count == 0 || stream.ready(Interest::READABLE).await?.is_read_closed() => {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
             None => tokio::time::sleep(PEEK_INTERVAL).await,
         }
     }

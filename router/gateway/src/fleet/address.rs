@@ -1,7 +1,7 @@
 //! Turns the registered addresses of workers into addresses that requests can be sent to.
 
 use futures_util::{StreamExt, stream};
-use kvindex_net::{Host, HostPort, look_up_address};
+use kvindex_net::{Host, HostPort, NameOwner, look_up};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -12,9 +12,8 @@ use tokio::time::timeout;
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for a DNS lookup, and for a connection to one of its results.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of concurrent lookups: as many as the resolver runs for names that it does not know yet.
-/// Further ones would spend their time limit waiting.
-const MAX_LOOKUPS: usize = 6;
+/// Number of concurrent lookups. Each uses a thread.
+const MAX_LOOKUPS: usize = 16;
 
 /// The form of address that a sender needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,10 +108,13 @@ async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, Unusa
 /// Resolves a host name. If it has several addresses, prefers the first that accepts a connection,
 /// because engines often listen on only one address family.
 async fn resolve(name: &str, port: u16) -> Result<SocketAddr, UnusableAddress> {
-    let found = timeout(TIMEOUT, look_up_address(&format!("{name}:{port}")))
+    let found = timeout(TIMEOUT, look_up(name, &NameOwner::Engines))
         .await
         .map_err(|_| UnusableAddress::LookupTimedOut)?;
     let mut found = found.map_err(UnusableAddress::LookupFailed)?;
+    for address in &mut found {
+        address.set_port(port);
+    }
     found.sort();
     if found.len() > 1 {
         for address in &found {

@@ -29,8 +29,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering::Relaxed};
 
 use crate::counts::TopSums;
-use crate::engines::step_at;
-use crate::history::name_hash;
+use crate::keys::name_hash;
+use crate::keys::step_at;
 
 /// Shortest wait for a prompt without a report. It covers a queue of a minute, and the prefill.
 pub(super) const MIN_WAIT_MS: u64 = 75_000;

@@ -1,15 +1,18 @@
 //! Tracks the activity of one model's engines since this node learned of them. Their counters and
 //! replayed events reach further back, and that earlier activity must not count.
 
+mod queues;
+
 use foldhash::{HashMap, HashSet};
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::{PromptCounters, PullCounters};
-use kvindex_traffic::{StepRing, TimeStep, TokenSums};
-use std::time::{Duration, UNIX_EPOCH};
+use kvindex_traffic::{StepRing, TokenSums};
 
 use super::RETENTION_MS;
 use super::history::is_decoder;
-use super::self_check::{EngineEvidence, EngineWork, QueueWatch, StallWatch};
+use super::keys::step_at;
+use super::self_check::{EngineEvidence, EngineWork, StallWatch};
+use queues::QueueWatch;
 
 /// Maximum gap between two scrapes for the counter increase to count. An increase is attributed to
 /// the minute of its scrape, but after a longer gap most of it belongs to other minutes.
@@ -164,10 +167,6 @@ impl CounterScrape {
     fn is_recent_evidence(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) <= MAX_EVIDENCE_AGE_MS
     }
-}
-
-pub(super) fn step_at(unix_ms: u64) -> TimeStep {
-    TimeStep::at(UNIX_EPOCH + Duration::from_millis(unix_ms))
 }
 
 /// Whether a worker is expected to publish events to the index.
