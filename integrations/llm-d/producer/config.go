@@ -23,6 +23,8 @@ type config struct {
 	Tenant string `json:"tenant"`
 	// Timeout is the longest wait for the matches of one request. Zero selects the default.
 	Timeout timeout `json:"timeout"`
+	// LogRequests enables one log line for each request, with its matches and without its text.
+	LogRequests bool `json:"logRequests"`
 }
 
 type timeout time.Duration
@@ -46,7 +48,7 @@ func parseConfig(parameters *json.Decoder) (config, error) {
 		return parsed, nil
 	}
 	if err := parameters.Decode(&parsed); err != nil {
-		return parsed, fmt.Errorf("%w; the parameters are nodes (a list), tenant, timeout, tokenFile and tls (with caFile, certFile, keyFile and serverName)", err)
+		return parsed, fmt.Errorf("%w; the parameters are nodes (a list), tenant, timeout, logRequests, tokenFile and tls (with caFile, certFile, keyFile and serverName)", err)
 	}
 	return parsed, nil
 }

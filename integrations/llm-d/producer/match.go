@@ -1,6 +1,8 @@
 package producer
 
 import (
+	"strings"
+
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/scheduling"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/datalayer/attribute/prefix"
 	"github.com/llm-d/llm-d-router/pkg/kvcache"
@@ -28,6 +30,7 @@ type match struct {
 	// showsEvictions is false if kvindex may lack blocks that are in use.
 	showsEvictions bool
 	drained        bool
+	trust          kvindexv1.TrustState
 }
 
 // byAddress returns the match of each address. If data-parallel ranks share an
@@ -41,6 +44,7 @@ func byAddress(answer *kvindexv1.MatchResponse) map[string]match {
 			blockSize:      int(length.BlockSize),
 			showsEvictions: length.ShowsEvictions,
 			drained:        length.Drained,
+			trust:          length.State,
 		}
 		// The engine may have evicted these blocks, or restarted.
 		if length.State == kvindexv1.TrustState_TRUST_STATE_SUSPECT {
@@ -61,6 +65,14 @@ func (m match) add(next match) match {
 	next.cachedTokens += m.cachedTokens
 	next.deviceTokens += m.deviceTokens
 	return next
+}
+
+// trustName returns the trust state as kvindex's commands print it.
+func (m match) trustName(isEstimate bool) string {
+	if isEstimate {
+		return estimatedTrust
+	}
+	return strings.ToLower(strings.TrimPrefix(m.trust.String(), "TRUST_STATE_"))
 }
 
 // info converts the match to llm-d's attribute. The estimate, which may be nil,

@@ -144,6 +144,9 @@ func (p *Producer) PreRequest(ctx context.Context, request *scheduling.Inference
 	if profile == nil || request.Body == nil {
 		return nil
 	}
+	if record := recordOf(request); record != nil {
+		record.chosen = address(profile.FirstEndpoint())
+	}
 	tokens := request.Body.TokenizedRequest
 	selected := predictedTokens(attribute(profile.FirstEndpoint(), p.key), tokens)
 	bestScored := selected

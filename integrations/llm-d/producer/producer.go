@@ -119,6 +119,9 @@ func New(name string, parameters *json.Decoder, handle plugin.Handle) (plugin.Pl
 		estimator: estimator.(requestcontrol.DataProducer),
 	}
 	p.drained.Store(&map[string]bool{})
+	if config.LogRequests {
+		return loggingProducer{p}, nil
+	}
 	return p, nil
 }
 
@@ -129,7 +132,7 @@ func (p *Producer) TypedName() plugin.TypedName {
 
 // Produces implements [plugin.ProducerPlugin].
 func (p *Producer) Produces() map[plugin.DataKey]any {
-	return map[plugin.DataKey]any{p.key: prefix.PrefixCacheMatchInfo{}, tokenProblemKey: problem{}}
+	return map[plugin.DataKey]any{p.key: prefix.PrefixCacheMatchInfo{}, tokenProblemKey: problem{}, requestRecordKey: &requestRecord{}}
 }
 
 // Consumes implements [plugin.ConsumerPlugin].
@@ -171,6 +174,7 @@ func (p *Producer) Produce(ctx context.Context, request *scheduling.InferenceReq
 		return nil
 	}
 	tokens := request.Body.TokenizedRequest
+	began := time.Now()
 	matches, err := p.query(ctx, request)
 	if ctx.Err() != nil {
 		// The client has left, which says nothing about kvindex.
@@ -182,16 +186,26 @@ func (p *Producer) Produce(ctx context.Context, request *scheduling.InferenceReq
 	}
 	p.results.record(err)
 
+	var record *requestRecord
+	if p.config.LogRequests {
+		record = &requestRecord{began: began, result: classify(err), promptTokens: tokens.TokenCount(), matches: map[string]loggedMatch{}}
+		request.PutAttribute(requestRecordKey, record)
+	}
 	drained := *p.drained.Load()
 	longest := 0
 	for _, endpoint := range endpoints {
 		estimate := attribute(endpoint, estimateKey)
-		info := matches[address(endpoint)].info(tokens, estimate)
+		found := matches[address(endpoint)]
+		info := found.info(tokens, estimate)
+		isEstimate := info == estimate
 		if drained[address(endpoint)] {
 			info = prefix.NewPrefixCacheMatchInfo(0, info.TotalBlocks(), info.BlockSizeTokens())
 		}
 		endpoint.Put(p.key, info)
 		longest = max(longest, predictedTokens(info, tokens))
+		if record != nil {
+			record.add(address(endpoint), loggedMatch{predictedTokens(info, tokens), found.trustName(isEstimate)})
+		}
 	}
 	p.requests.Write(request.RequestID, longestMatchKey, longestMatch(longest))
 	return nil
