@@ -19,7 +19,9 @@ RUN_MYPY = (
 
 def new_files() -> list[Path]:
     """Returns the files that the release did not have, also under another name."""
-    added = git("diff", "-z", "--name-only", "--find-renames", "--diff-filter=A", RELEASED)
+    added = git(
+        "diff", "-z", "--name-only", "--find-renames", "--diff-filter=A", RELEASED
+    )
     untracked = git("ls-files", "-z", "--others", "--exclude-standard")
     return [Path(name) for name in (added + untracked).split("\0") if name]
 

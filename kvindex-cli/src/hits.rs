@@ -124,6 +124,9 @@ fn section(
 ) -> String {
     let title = format!("{}, last {minutes} min, at all nodes", model_name(hits));
     let mut parts = vec![format!("{title}\n{}", wrap(&hits.summary, width))];
+    if !hits.eviction_age.is_empty() {
+        parts.push(wrap(&hits.eviction_age, width));
+    }
     let is_of_model =
         |model: &&v1::ModelSchedule| model.tenant == hits.tenant && model.model == hits.model;
     if let Some(state) = schedules

@@ -194,6 +194,7 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
         ">generation",
         ">batch",
         ">blocks",
+        "evicts after",
         "hash check",
         // Keep this column last, because the trust reason can be a long sentence.
         "trust",
@@ -225,6 +226,7 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
                         .map_or_else(|| "-".into(), |s| s.to_string()),
                 ),
                 cell(stream.map_or(0, |stream| stream.blocks)),
+                cell(eviction_ages(stream.map_or(&[], |stream| &stream.caches))),
                 cell(stream.map_or("-", |stream| stream.hash_check().name())),
                 cell(trust(stamp.as_ref(), &[])),
             ]
@@ -243,6 +245,25 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
         ""
     };
     lines(&rows) + note
+}
+
+/// Formats the age at eviction of each tier that has one, such as `4 min, host 50 min`.
+fn eviction_ages(caches: &[v1::StreamCache]) -> String {
+    let describe = |cache: &v1::StreamCache| {
+        let age = kvindex_traffic::short_duration(std::time::Duration::from_millis(
+            cache.eviction_age_ms?,
+        ));
+        Some(match cache.tier.as_str() {
+            "device" => age,
+            tier => format!("{tier} {age}"),
+        })
+    };
+    let ages: Vec<_> = caches.iter().filter_map(describe).collect();
+    if ages.is_empty() {
+        "-".into()
+    } else {
+        ages.join(", ")
+    }
 }
 
 /// Returns the "events from" text for a row without an endpoint.

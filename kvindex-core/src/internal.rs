@@ -8,7 +8,7 @@ mod scrape;
 
 pub use crate::index::HeldBlock;
 pub use crate::index::outcome::ChangeEvent;
-pub use crate::index::usage::{TenantUsage, Usage};
+pub use crate::index::usage::{TenantUsage, TierSize, Usage};
 pub use crate::invariant::BrokenInvariant;
 pub use crate::namespace::Namespace;
 pub use crate::query::hashed::QueryCost;

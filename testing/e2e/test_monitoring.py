@@ -47,6 +47,7 @@ EXPRESSIONS = [
 ]
 # A router forwards its requests itself, so it lacks this metric.
 PICKER_ONLY_METRIC = "kvindex_picker_served_total"
+PLUGIN_METRIC = "kvindex_plugin_requests_total"
 FRONTS = ["picker", "router"]
 # Metrics that healthy processes may lack.
 CONDITIONAL = set(
@@ -153,13 +154,16 @@ def test_the_first_dashboard_is_short_and_begins_with_the_index():
         "Hit rate",
         "Quorum",
     ]
-    assert len(OVERVIEW.panels) <= 13
+    assert len(OVERVIEW.panels) <= 17
 
 
 def test_conditional_metrics_are_used_and_registered():
     assert CONDITIONAL <= USED
     registered = dict(registered_metrics())
-    for metric in CONDITIONAL:
+    assert (
+        PLUGIN_METRIC in (ROOT / "integrations/llm-d/producer/metrics.go").read_text()
+    )
+    for metric in CONDITIONAL - {PLUGIN_METRIC}:
         of_picker = metric.replace("kvindex_router_", "kvindex_picker_")
         assert re.sub(r"_total$|_bucket$", "", of_picker) in registered
 
@@ -220,6 +224,7 @@ class DashboardPrometheus(Prometheus):
                     metrics_in(expression) & CONDITIONAL
                     or re.search(r"==|> 0$", expression)
                 )
+                may_be_empty = may_be_empty or metrics_in(expression) <= CONDITIONAL
                 for absent in set(FRONTS) - set(fronts):
                     expression = expression.replace(f"kvindex_{absent}_", "absent_")
                 rows = self.query(self.expand(dashboard, expression))

@@ -8,6 +8,7 @@
 //! follows the engines' own counters. `losses.rs` sums what gateways report about turns that have
 //! lost their prefix. `counts.rs` adds up the results, `curve.rs` extends them to other cache
 //! sizes, and `rate.rs` decides which hit rate is shown. `advice.rs` puts all that into words.
+//! `eviction_age.rs` estimates how long a cache keeps an unused block.
 //! `self_check/` checks that queries can match, and that engines store and announce their prompts.
 //!
 //! Every node sees all events, but only its own queries. So the bins of a cluster (its prompt
@@ -21,6 +22,7 @@ mod advice;
 mod counts;
 mod curve;
 mod engines;
+mod eviction_age;
 mod history;
 mod keys;
 mod loss_advice;
@@ -50,6 +52,7 @@ pub use advice::{
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline, TopSums};
 pub use curve::CurvePoint;
 pub use engines::{BlockEvidence, EngineCounters, EventProgress, EventSupply, StreamCounts};
+pub use eviction_age::{AgeChanges, EvictionAges, eviction_age_text};
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub use losses::{InvalidLoss, Losses, ReportedLoss};

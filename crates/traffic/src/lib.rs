@@ -22,7 +22,7 @@ mod steps;
 mod times;
 
 pub use engine::{EngineLog, EngineSums};
-pub use format::{NOT_MEASURED, share_text, time_text, whole_percent};
+pub use format::{NOT_MEASURED, share_text, short_duration, time_text, whole_percent};
 pub use log::{TokenSums, TrafficLog, TrafficSum, sum_of_known};
 pub use sources::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, SourceComparison};
 pub use steps::{MAX_MINUTES, STEP_MS, StepRing, TimeStep, Window};

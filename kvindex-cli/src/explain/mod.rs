@@ -132,6 +132,7 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         && response.no_match.is_none()
         && let Some(best) = best_worker(&response)
     {
+        print_history(&response)?;
         if best.reason() == v1::EndReason::Complete
             && let Some(request) = args.prompt.request_file()
         {
@@ -143,6 +144,17 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         args.prompt.note_missing_template(best.matched.as_ref());
     }
     failure::check_no_match(response.no_match)
+}
+
+/// Prints how far back the node remembers removals. A node of the first release does not say it.
+fn print_history(response: &v1::ExplainResponse) -> anyhow::Result<()> {
+    if !response.history.is_empty() {
+        output::line(&format!(
+            "\n{}",
+            wrapped(&response.history, text_width()).join("\n")
+        ))?;
+    }
+    Ok(())
 }
 
 /// Returns a note if the block size may be the reason why the best worker has nothing of a prompt.

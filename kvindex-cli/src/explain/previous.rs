@@ -87,6 +87,7 @@ pub(super) fn run(args: &ExplainArgs, path: &str, format: Output) -> anyhow::Res
                             served the request and had the block on no other tier.";
                 output::line(&format!("\n{}\n", wrapped(lead, text_width()).join("\n")))?;
                 output::coloured(&tree::draw(&caches, &OutputStyle::for_stdout()))?;
+                super::print_history(&caches)?;
             }
         }
     }

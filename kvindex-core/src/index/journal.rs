@@ -1,5 +1,8 @@
 //! Bounded log of blocks that owners no longer hold, with causes. Used only by `explain`; not in
 //! snapshots or digests.
+//!
+//! An engine removes many blocks at once, so the journal keeps 8 bytes for each block, and 32 for
+//! each *group* of consecutive removals that differ only in their block.
 
 use std::collections::VecDeque;
 
@@ -38,7 +41,7 @@ pub(crate) struct Removal {
     pub(crate) batch: BatchSeq,
     /// Serial number of the stream. Unlike the stream's number in the tree, it is never reused.
     pub(crate) stream: u32,
-    /// The cause in the lowest 4 bits, the tier's number above them. Keeps an entry at 32 bytes.
+    /// The cause in the lowest 4 bits, the tier's number above them.
     tier_and_cause: u32,
 }
 
@@ -69,6 +72,37 @@ impl Removal {
     }
 }
 
+/// What consecutive removals have in common.
+#[derive(Debug, Clone, Copy)]
+struct RemovalGroup {
+    at_ms: u64,
+    batch: BatchSeq,
+    stream: u32,
+    tier_and_cause: u32,
+    blocks: usize,
+}
+
+impl RemovalGroup {
+    fn removal(&self, block: SequenceHash) -> Removal {
+        Removal {
+            block,
+            at_ms: self.at_ms,
+            batch: self.batch,
+            stream: self.stream,
+            tier_and_cause: self.tier_and_cause,
+        }
+    }
+}
+
+/// Appends an item to a queue, whose capacity grows up to `max`.
+#[inline]
+fn push_within<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
+    if queue.len() == queue.capacity() {
+        queue.reserve_exact(queue.len().max(4).min(max - queue.len()));
+    }
+    queue.push_back(item);
+}
+
 /// Lost event batches of a stream, or an engine restart (a new generation).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Incident {
@@ -88,14 +122,17 @@ const MAX_FREED_SCHEMES: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Journal {
-    removals: VecDeque<Removal>,
+    /// The removed blocks, oldest first, and the groups into which they divide.
+    blocks: VecDeque<SequenceHash>,
+    groups: VecDeque<RemovalGroup>,
     /// Block sizes and hash schemes of namespaces that were freed because they had no blocks left,
     /// newest last. `explain` must hash a prompt in the same way to find their removed blocks in
     /// the journal.
     freed_schemes: VecDeque<(u32, HashScheme)>,
-    max: usize,
-    /// Tiers with their removal counts, indexed by tier number. Stored here because the owner may
-    /// be gone when a removal is explained. Number 0 is the device, whose removals are not counted.
+    max_blocks: usize,
+    max_groups: usize,
+    /// Tiers with their numbers of groups, indexed by tier number. Stored here because the owner may
+    /// be gone when a removal is explained. Number 0 is the device, whose groups are not counted.
     tiers: Vec<(Tier, usize)>,
     /// Removals up to this time may be missing, in milliseconds since the Unix epoch.
     pub(crate) discarded_until_ms: Option<u64>,
@@ -103,40 +140,86 @@ pub(crate) struct Journal {
 
 impl Journal {
     pub(crate) fn new(limits: &IndexLimits) -> Self {
-        // Start each standard tier with a removal count of 1, so that its number is never reused
+        // Start each standard tier with a count of 1, so that its number is never reused
         // for another tier name.
         let tiers = [Tier::Device, Tier::Host, Tier::Disk, Tier::External].map(|tier| (tier, 1));
         Self {
-            removals: VecDeque::new(),
+            blocks: VecDeque::new(),
+            groups: VecDeque::new(),
             freed_schemes: VecDeque::new(),
             tiers: tiers.into(),
-            max: limits.journal_removals,
+            // Both parts fill equally if a group has eight blocks.
+            max_blocks: limits
+                .journal_removals
+                .min(limits.journal_bytes / 3 * 2 / size_of::<SequenceHash>()),
+            max_groups: limits
+                .journal_removals
+                .min(limits.journal_bytes / 3 / size_of::<RemovalGroup>()),
             discarded_until_ms: None,
         }
     }
 
     /// Adds the removal of a block from `tier`. Discards the oldest removal if the journal is full.
     #[inline]
-    pub(crate) fn record(&mut self, mut removal: Removal, tier: &Tier) {
-        if self.max == 0 || removal.cause() == RemovalCause::Unregistered {
+    pub(crate) fn record(&mut self, removal: Removal, tier: &Tier) {
+        if self.max_groups == 0 || removal.cause() == RemovalCause::Unregistered {
             return;
         }
-        if self.removals.len() == self.max
-            && let Some(oldest) = self.removals.pop_front()
-        {
-            self.discarded_until_ms = Some(oldest.at_ms);
-            if let Some((_, removals)) = self
-                .tiers
-                .get_mut(oldest.tier())
-                .filter(|_| oldest.tier() != 0)
+        if self.blocks.len() == self.max_blocks {
+            self.discard(1);
+        }
+        let is_like_last = self.groups.back().is_some_and(|group| {
+            let last = group.removal(removal.block);
+            (last.at_ms, last.batch, last.stream) == (removal.at_ms, removal.batch, removal.stream)
+                && last.cause() == removal.cause()
+                && self.tier(&last) == Some(tier)
+        });
+        if !is_like_last {
+            self.begin_group(removal, tier);
+        }
+        if let Some(group) = self.groups.back_mut() {
+            group.blocks += 1;
+        }
+        push_within(&mut self.blocks, removal.block, self.max_blocks);
+    }
+
+    #[inline(never)]
+    fn begin_group(&mut self, removal: Removal, tier: &Tier) {
+        if self.groups.len() == self.max_groups {
+            self.discard(self.groups[0].blocks);
+        }
+        let tier_number = match tier {
+            Tier::Device => 0,
+            _ => self.count_tier(tier) as u32,
+        };
+        let group = RemovalGroup {
+            at_ms: removal.at_ms,
+            batch: removal.batch,
+            stream: removal.stream,
+            tier_and_cause: removal.tier_and_cause | tier_number << CAUSE_BITS,
+            blocks: 0,
+        };
+        push_within(&mut self.groups, group, self.max_groups);
+    }
+
+    /// Discards `count` blocks of the oldest group.
+    #[inline]
+    fn discard(&mut self, count: usize) {
+        for _ in 0..count {
+            self.blocks.pop_front();
+        }
+        let oldest = &mut self.groups[0];
+        self.discarded_until_ms = Some(oldest.at_ms);
+        oldest.blocks -= count;
+        if oldest.blocks == 0 {
+            let tier = (oldest.tier_and_cause >> CAUSE_BITS) as usize;
+            if tier != 0
+                && let Some((_, groups)) = self.tiers.get_mut(tier)
             {
-                *removals -= 1;
+                *groups -= 1;
             }
+            self.groups.pop_front();
         }
-        if !matches!(tier, Tier::Device) {
-            removal.tier_and_cause |= (self.count_tier(tier) as u32) << CAUSE_BITS;
-        }
-        self.removals.push_back(removal);
     }
 
     /// Records how blocks of a freed namespace were hashed.
@@ -157,9 +240,8 @@ impl Journal {
         self.freed_schemes.iter().copied()
     }
 
-    /// Counts a removal from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all
+    /// Counts a group of removals from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all
     /// numbers are in use.
-    #[inline(never)]
     fn count_tier(&mut self, tier: &Tier) -> usize {
         let known = self.tiers.iter().position(|(known, _)| known == tier);
         let unused = || self.tiers.iter().position(|(_, removals)| *removals == 0);
@@ -182,13 +264,44 @@ impl Journal {
         self.tiers.get(removal.tier()).map(|(tier, _)| tier)
     }
 
-    /// Returns the removals, newest first.
-    pub(crate) fn newest_first(&self) -> impl Iterator<Item = &Removal> {
-        self.removals.iter().rev()
+    /// Returns the removals of these blocks and of a few others, newest first. O(journal + blocks).
+    pub(crate) fn search(
+        &self,
+        wanted: impl ExactSizeIterator<Item = SequenceHash>,
+    ) -> impl Iterator<Item = Removal> {
+        // One bit for the end of each hash rejects most of the journal's blocks in a nanosecond.
+        let mut filter = vec![0_u64; wanted.len().max(256).next_power_of_two()];
+        let mask = filter.len() - 1;
+        let place =
+            move |block: SequenceHash| ((block.0 >> 6) as usize & mask, 1 << (block.0 % 64));
+        let searched = if wanted.len() == 0 {
+            0
+        } else {
+            self.blocks.len()
+        };
+        for (word, bit) in wanted.map(place) {
+            filter[word] |= bit;
+        }
+        let mut blocks = self.blocks.range(..searched).rev().enumerate();
+        let mut groups = self.groups.iter().rev();
+        let mut group = None;
+        let mut group_end = 0;
+        std::iter::from_fn(move || {
+            let (position, block) = blocks.find(|(_, block)| {
+                let (word, bit) = place(**block);
+                filter[word] & bit != 0
+            })?;
+            while group_end <= position {
+                group = groups.next();
+                group_end += group?.blocks;
+            }
+            Some(group?.removal(*block))
+        })
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.removals.capacity() * size_of::<Removal>()
+        self.blocks.capacity() * size_of::<SequenceHash>()
+            + self.groups.capacity() * size_of::<RemovalGroup>()
     }
 }
 
@@ -204,6 +317,44 @@ mod tests {
             0,
             RemovalCause::Removed,
         )
+    }
+
+    impl Journal {
+        fn newest_first(&self) -> impl Iterator<Item = Removal> {
+            self.search(self.blocks.iter().copied())
+        }
+    }
+
+    #[test]
+    fn journal_keeps_the_newest_removals_that_fit_into_its_memory() {
+        const BYTES: usize = 9600;
+        // The blocks fill their part first, or the groups.
+        for (per_batch, kept) in [(50, 800), (2, 200), (1, 100)] {
+            let mut journal = Journal::new(&IndexLimits::default().with_journal_bytes(BYTES));
+            for block in 0..5000 {
+                let removal = Removal {
+                    block: SequenceHash(block),
+                    ..departure(block / per_batch)
+                };
+                journal.record(removal, &Tier::Device);
+            }
+            let found: Vec<_> = journal
+                .newest_first()
+                .map(|removal| (removal.block.0, removal.at_ms))
+                .collect();
+            let expected: Vec<_> = (5000 - kept..5000)
+                .rev()
+                .map(|block| (block, block / per_batch))
+                .collect();
+            assert_eq!(found, expected);
+            assert_eq!(journal.discarded_until_ms, Some((4999 - kept) / per_batch));
+            assert!(journal.heap_bytes() <= BYTES);
+            let single: Vec<_> = journal
+                .search([SequenceHash(4950)].into_iter())
+                .map(|removal| removal.at_ms)
+                .collect();
+            assert_eq!(single, [4950 / per_batch]);
+        }
     }
 
     fn medium(number: u64) -> Tier {
@@ -226,7 +377,7 @@ mod tests {
             assert!(
                 journal
                     .newest_first()
-                    .all(|d| journal.tier(d) == Some(&medium(d.at_ms / 4)))
+                    .all(|d| journal.tier(&d) == Some(&medium(d.at_ms / 4)))
             );
         }
         for at in 5 * max..6 * max {
@@ -234,7 +385,7 @@ mod tests {
         }
         let named = journal
             .newest_first()
-            .filter_map(|d| Some((journal.tier(d)?, d.at_ms)));
+            .filter_map(|d| Some((journal.tier(&d)?, d.at_ms)));
         let named: Vec<(&Tier, u64)> = named.collect();
         assert_eq!(
             named.len(),
@@ -247,9 +398,9 @@ mod tests {
         );
         journal.record(departure(0), &Tier::Host);
         assert_eq!(
-            journal.newest_first().next().and_then(|d| journal.tier(d)),
+            journal.newest_first().next().and_then(|d| journal.tier(&d)),
             Some(&Tier::Host)
         );
-        assert_eq!(size_of::<Removal>(), 32);
+        assert_eq!(size_of::<RemovalGroup>(), 32);
     }
 }

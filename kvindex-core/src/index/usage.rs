@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Index;
 use super::engine_hashes::{EngineHashes, HashDomain};
+use super::workers::stream::{Chunk, Stream};
 use crate::heap::allocated;
+use crate::ids::Tier;
 
 /// Counts and memory use of an index, from [`KvIndex::stats`](crate::KvIndex::stats).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -52,6 +54,36 @@ pub struct TenantUsage {
     pub entries: usize,
     /// Bytes of the tenant's block chains, and of its workers' data.
     pub bytes: usize,
+}
+
+/// What a stream holds on one tier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct TierSize {
+    /// (Block, owner) entries of all KV-cache groups.
+    pub blocks: usize,
+    /// Tokens of the group that has the most. The groups of a hybrid model cache the same tokens.
+    pub tokens: u64,
+}
+
+/// Returns the size of each tier on which a stream has an owner. O(its owners).
+pub(crate) fn tier_sizes(index: &Index, stream: &Stream) -> BTreeMap<Tier, TierSize> {
+    let mut sizes = BTreeMap::<Tier, TierSize>::new();
+    for owner in &stream.owners {
+        let block_size = match stream.groups.block_size(owner.group) {
+            0 => stream.block_size(),
+            size => size,
+        };
+        let entry_tokens = match stream.owner_chunk(owner) {
+            Chunk::Block | Chunk::AllListed(_) | Chunk::Unclear => u64::from(block_size),
+            Chunk::LastListed(blocks) => u64::from(blocks) * u64::from(block_size),
+            Chunk::Tokens(tokens) => u64::from(tokens),
+        };
+        let entries = index.blocks.owner(owner.number).len();
+        let size = sizes.entry(owner.tier.clone()).or_default();
+        size.blocks += entries;
+        size.tokens = size.tokens.max(entry_tokens.saturating_mul(entries as u64));
+    }
+    sizes
 }
 
 /// Adds a shard's counts to `stats`. Skips namespaces, because the same one can occur in several

@@ -42,6 +42,9 @@ pub struct Explanation {
     pub prompt_tokens: usize,
     /// One entry per stream, in the order of [`Matches::workers`](crate::Matches::workers).
     pub workers: Vec<WorkerExplanation>,
+    /// Removals up to this time may be unknown, in milliseconds since the Unix epoch; `None` if the
+    /// journal has all removals from these streams.
+    pub journal_since_ms: Option<u64>,
 }
 
 /// Where and why the match of one stream ends.
@@ -467,11 +470,11 @@ fn newest_removals(
     breaks.sort_unstable();
     breaks.dedup();
     let mut found = HashMap::new();
-    for removal in index.journal.newest_first() {
+    for removal in index.journal.search(breaks.iter().copied()) {
         if breaks.binary_search(&removal.block).is_ok() {
             found
                 .entry((removal.stream, removal.block))
-                .or_insert(*removal);
+                .or_insert(removal);
         }
     }
     found
@@ -488,16 +491,16 @@ fn latest_losses(
         .flat_map(|at| hashed.own_blocks(at).map(move |block| (block, at)))
         .collect();
     let mut found = HashMap::new();
-    for removal in index.journal.newest_first() {
+    for removal in index.journal.search(positions.keys().copied()) {
         let is_by_engine = matches!(
             removal.cause(),
             RemovalCause::Removed | RemovalCause::Cleared | RemovalCause::Restarted
         );
         if is_by_engine && let Some(&at) = positions.get(&removal.block) {
-            let (first, latest) = found.entry(removal.stream).or_insert((at, *removal));
+            let (first, latest) = found.entry(removal.stream).or_insert((at, removal));
             if (removal.at_ms, removal.batch) == (latest.at_ms, latest.batch) && at < *first {
                 *first = at;
-                *latest = *removal;
+                *latest = removal;
             }
         }
     }

@@ -170,12 +170,14 @@ pub(crate) fn explain(
     hashed: &mut HashedQuery<'_>,
 ) -> Explanation {
     let mut workers = Vec::new();
+    let mut journal_since_ms = None;
     SCRATCH.with_borrow_mut(|scratch| {
         scratch.survivors.clear();
         let stores = StoreContents::read(shards.clone(), hashed, &mut scratch.measured);
         for index in shards {
             if scratch.search(&index, hashed, &stores) && !scratch.survivors.is_empty() {
                 let matches = scratch.survivors.drain(..).map(Survivor::into_match);
+                journal_since_ms = journal_since_ms.max(index.journal.discarded_until_ms);
                 workers.extend(explain_matches(
                     &index,
                     hashed,
@@ -190,6 +192,7 @@ pub(crate) fn explain(
     Explanation {
         prompt_tokens: hashed.query.prompt_tokens(),
         workers,
+        journal_since_ms,
     }
 }
 

@@ -7,12 +7,12 @@ use super::changes::apply_or_recover;
 use super::shard::{IndexShard, ShardWriter};
 use super::{KvIndex, placement};
 use crate::command::Command;
-use crate::ids::{Registration, Tier, WorkerId};
+use crate::ids::{Registration, StreamId, Tier, WorkerId};
 use crate::index::checksum::RunningSum;
 use crate::index::namespaces::NamespaceKey;
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::snapshot::{Snapshot, SnapshotError};
-use crate::index::usage::{self, TenantUsage, Usage};
+use crate::index::usage::{self, TenantUsage, TierSize, Usage};
 use crate::index::{HeldBlock, Index, digest};
 use crate::invariant::BrokenInvariant;
 use crate::namespace::Namespace;
@@ -30,6 +30,16 @@ impl<'a> IndexInternals<'a> {
     #[must_use]
     pub fn worker_shard(self, worker: &WorkerId) -> u16 {
         placement::worker_shard(worker, self.index.shard_count())
+    }
+
+    /// Returns what a stream holds on each tier; nothing for an unknown stream.
+    #[must_use]
+    pub fn tier_sizes(self, stream: &StreamId) -> BTreeMap<Tier, TierSize> {
+        let index = self.index.shard(&stream.worker).read();
+        let stream = index.workers.find_stream(stream);
+        stream
+            .map(|stream| usage::tier_sizes(&index, stream))
+            .unwrap_or_default()
     }
 
     /// Returns a shard's writer, blocking until any other writer is dropped. Use it to apply many

@@ -125,6 +125,7 @@ impl KvIndex {
         let count = shards.max(1);
         let limits = IndexLimits {
             journal_removals: limits.journal_removals.div_ceil(count.into()),
+            journal_bytes: limits.journal_bytes / usize::from(count),
             ..limits
         };
         Self {

@@ -23,6 +23,8 @@ pub enum TrustReason {
     /// Pending: the engine is connected and has sent no batch. This is normal before its first
     /// request.
     NothingAnnounced,
+    /// Pending: the engine has no event stream to follow. Only a node gives this reason.
+    NoEventStream,
     /// Suspect: the stream's task has panicked, or its runtime is blocked or shut down.
     Halted,
     /// Suspect: the connection to the engine is lost. It is retried.
@@ -106,6 +108,7 @@ impl TrustReason {
             Self::NoReadableMessage => "connected, but the engine's messages cannot be read",
             Self::FetchingFirstBatches => "the engine's first batches are being fetched",
             Self::NothingAnnounced => "connected, but the engine has announced nothing yet",
+            Self::NoEventStream => "the engine publishes no KV events, and none were pushed",
             Self::Halted => {
                 "the engine's events are not being applied: its task has failed, or has not run for 3 s"
             }

@@ -120,6 +120,8 @@ impl Api {
                     let unplaced = self.node.unplaced_streams(&model.tenant, &model.model);
                     let key = TrafficKey::for_model(&model.tenant, &model.model);
                     let mut described = model_hits(&cached_blocks, model);
+                    let ages = self.node.eviction_ages(&described.tenant, &described.model);
+                    described.eviction_age = hits::eviction_age_text(&ages);
                     match check.models.get(&key) {
                         Some(verdict) => add_verdict(&mut described, verdict),
                         None if cached_blocks.is_empty() => {}
@@ -192,6 +194,7 @@ fn model_hits(
             .into_iter()
             .map(finding)
             .collect(),
+        eviction_age: String::new(),
         not_checked: String::new(),
         missing_prompts: String::new(),
         headline: hits::headline(&total),

@@ -183,6 +183,6 @@ impl Api {
             crate::cluster::metrics::registry(&self.cluster),
             self.schedulers.registry(),
         ];
-        self.node.render_metrics(&others)
+        self.node.render_metrics(others.into())
     }
 }

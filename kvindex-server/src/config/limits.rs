@@ -28,6 +28,12 @@ const MAX_WORKERS: u64 = 65_536;
 /// empty tables) would use most of the memory.
 const MIN_INDEX_BYTES: u64 = 16 << 20;
 
+/// Maximum memory of the journal of removals, which holds 5.6 million blocks. `explain` reads all of
+/// them, and meanwhile holds up one shard's events at a time.
+const MAX_JOURNAL_BYTES: usize = 64 << 20;
+/// The journal takes at most this part of the index's memory cap.
+const CAP_PER_JOURNAL: usize = 8;
+
 /// Bytes of the index's memory cap per worker, from which the default worker limit is derived.
 const BYTES_PER_WORKER: usize = 64 << 10;
 
@@ -156,6 +162,14 @@ pub(super) fn cores() -> usize {
 }
 
 impl ApiLimits {
+    /// Returns the maximum memory of the journal from which `explain` knows removals.
+    pub(crate) fn journal_bytes(&self) -> usize {
+        match self.index_bytes {
+            0 => MAX_JOURNAL_BYTES,
+            cap => MAX_JOURNAL_BYTES.min(cap / CAP_PER_JOURNAL),
+        }
+    }
+
     /// Raises the worker limit in proportion to the index's memory cap, unless the limit is set
     /// explicitly. Returns true if it was raised.
     pub(super) fn derive_workers(&mut self, from: &Reader) -> bool {

@@ -83,7 +83,7 @@ section! {
         /// APIs of other indexers.
         pub dialects: DialectsConfig;
         /// Limits on the index. All replicas must use the same ones.
-        pub index: IndexLimits => IndexLimits::default();
+        pub index: IndexLimits => IndexLimits::default().with_journal_removals(usize::MAX);
         /// Cluster membership and storage.
         pub cluster: ClusterConfig;
         /// Metrics listener, connections and status page.

@@ -4,6 +4,7 @@ use parking_lot::RwLockReadGuard;
 
 use kvindex_core::WorkerMatch;
 use kvindex_core::internal::StreamRef;
+use kvindex_ingest::TrustReason;
 use kvindex_ingest::internal::{EventSource, NodeConditions};
 
 use super::engines::is_cut_off;
@@ -44,8 +45,13 @@ impl<F: HealthFn> HealthLookup<'_, F> {
         }
         let stream = StreamRef::from(&*matched);
         let health = self.get(stream);
+        let mut trust = health.trust(&matched.stream);
+        if trust.reason == Some(TrustReason::NothingAnnounced) && !self.registry.has_source(stream)
+        {
+            trust.reason = Some(TrustReason::NoEventStream);
+        }
         MatchTrust {
-            trust: health.trust(&matched.stream),
+            trust,
             drained: health.drained,
             rank_address: self.registry.rank_address(stream),
         }

@@ -2,6 +2,7 @@
 //! (`state_observer.rs`), and answers queries (`query.rs`).
 
 mod awaited;
+mod caches;
 #[cfg(test)]
 mod change_test;
 mod delays;
@@ -88,6 +89,8 @@ pub(crate) use traffic::{TrafficCounts, TrafficKey, TrafficSelection};
 pub use transfers::ConfirmedTransfer;
 pub(crate) use trust::{TrustCounts, api_doubt, api_doubts, api_trust_state, lag_ms};
 
+use caches::CacheAges;
+pub use caches::ListedCache;
 use delays::Delays;
 use feed::Feed;
 use freezes::AwakeLease;
@@ -113,6 +116,7 @@ pub struct Node {
     streams: Arc<StreamStatuses>,
     prefix_recovery: Arc<PrefixRecovery>,
     hits: HitTracker,
+    cache_ages: CacheAges,
     failed_queries: parking_lot::Mutex<FailedQueries>,
     traffic: TrafficTable,
     /// Returns milliseconds since the Unix epoch, for hit statistics and for the log entries that
@@ -146,8 +150,11 @@ impl Node {
         metrics.register_module(|registry| {
             prefix_recovery::register_metrics(&prefix_recovery, registry);
         });
+        let index_limits = config
+            .index
+            .with_journal_bytes(config.limits.journal_bytes());
         Self {
-            state: Arc::new(State::new(DEFAULT_SHARDS, config.index)),
+            state: Arc::new(State::new(DEFAULT_SHARDS, index_limits)),
             registry_changed: Notify::new(),
             awaited: AwaitedWorkers::default(),
             configured_labels: RwLock::default(),
@@ -158,6 +165,7 @@ impl Node {
             streams: Arc::default(),
             prefix_recovery,
             hits: HitTracker::default(),
+            cache_ages: CacheAges::default(),
             failed_queries: Default::default(),
             traffic: TrafficTable::default(),
             clock,

@@ -12,7 +12,7 @@ use kvindex_core::query::{Lengths, NoMatch, WorkerExplanation};
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{
-    DpRank, KvIndex, Matches, Prompt, Query, QueryError, SequenceHash, StreamId, WorkerMatch,
+    DpRank, KvIndex, Matches, Prompt, Query, QueryError, SequenceHash, StreamId, Tier, WorkerMatch,
 };
 
 use kvindex_proto::v1;
@@ -24,7 +24,7 @@ use super::metrics::StreamGauges;
 use super::observer::QueryObserver;
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
-use super::{Node, Trust, TrustState};
+use super::{ListedCache, Node, Trust, TrustState};
 use kvindex_engines::workers::{
     NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
 };
@@ -149,6 +149,8 @@ impl TrustedMatches {
 /// Result of [`Node::explain`].
 #[derive(Debug)]
 pub struct ExplainResult {
+    /// See [`Explanation::journal_since_ms`](kvindex_core::query::Explanation::journal_since_ms).
+    pub history_since_ms: Option<u64>,
     /// Tokens of the prompt.
     pub prompt_tokens: usize,
     /// Explanations, best match first.
@@ -192,6 +194,8 @@ pub struct ListedStream {
     pub trust: Trust,
     /// Number of cached blocks.
     pub blocks: usize,
+    /// The blocks by tier.
+    pub caches: Vec<ListedCache>,
     /// Whether the engine's block hashes match the worker's hash profile (its registered hash
     /// algorithm and seed).
     pub hash_check: HashCheck,
@@ -344,6 +348,7 @@ impl Node {
         };
         Ok(ExplainResult {
             no_match,
+            history_since_ms: explanation.journal_since_ms,
             prompt_tokens: explanation.prompt_tokens,
             workers: explanation.workers.into_iter().map(trusted).collect(),
             hash_us,
@@ -465,8 +470,20 @@ impl Node {
                     &self.health_lookup(),
                 );
                 let worker = &listed.definition.spec;
+                let description = listed
+                    .report
+                    .as_ref()
+                    .and_then(|report| report.description.as_ref());
+                let capacities = [
+                    (
+                        Tier::Device,
+                        description.and_then(|engine| engine.cache_tokens),
+                    ),
+                    (Tier::Host, listed.definition.host_tier_tokens()),
+                ];
                 for stream in &mut listed.streams {
                     let id = StreamId::new(worker.id.clone(), stream.dp_rank);
+                    stream.caches = self.caches(&id, &capacities);
                     stream.placement_problems = self.placement_problems(worker, &id);
                 }
                 listed
@@ -490,8 +507,10 @@ impl Node {
     }
 
     /// Returns all metrics in the Prometheus text format. Sizes and stream states are current.
-    pub(crate) fn render_metrics(&self, others: &[Registry]) -> String {
-        let streams = self.list_workers().into_iter().flat_map(|listed| {
+    pub(crate) fn render_metrics(&self, mut others: Vec<Registry>) -> String {
+        let workers = self.list_workers();
+        others.push(self.cache_ages.registry(&workers));
+        let streams = workers.into_iter().flat_map(|listed| {
             let is_pending = |stream: &ListedStream| stream.trust.state == TrustState::Pending;
             let has_no_blocks = listed.streams.iter().any(is_pending)
                 && self.block_evidence(&listed.definition) == BlockEvidence::NoFullBlock;
@@ -517,7 +536,7 @@ impl Node {
             &usage.tenants,
             &streams,
             Some(self.streams.counters()),
-            others,
+            &others,
         )
     }
 }
@@ -595,6 +614,7 @@ fn listed_worker(
             trust,
             blocks,
             hash_check: health.hash_check(),
+            caches: Vec::new(),
             placement_problems: Vec::new(),
         }
     };

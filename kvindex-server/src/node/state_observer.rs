@@ -12,7 +12,7 @@ use kvindex_core::{Command, Outcome, StreamId, WorkerSpec};
 
 use super::feed::FeedCollector;
 use super::{Node, unix_ms};
-use kvindex_hits::{BlockChanges, ModelHits};
+use kvindex_hits::{AgeChanges, BlockChanges, ModelHits};
 use kvindex_state::{Event, Observer, RegisteredWorker};
 
 /// The observer of one entry or one piece of a snapshot.
@@ -23,6 +23,8 @@ pub(crate) struct NodeObserver<'a> {
     /// own.
     watched: Vec<FeedCollector>,
     counted: VecDeque<(BlockChanges, Arc<ModelHits>)>,
+    /// With the worker, and the time of its events.
+    aged: Vec<(AgeChanges, Arc<WorkerSpec>, Option<u64>)>,
     /// The statistics that are being updated, so that their panic loses no other model's changes.
     updating: Option<Arc<ModelHits>>,
 }
@@ -33,6 +35,7 @@ struct CurrentCommand {
     worker: Option<Arc<WorkerSpec>>,
     watched: Option<FeedCollector>,
     counted: Option<(BlockChanges, Arc<ModelHits>)>,
+    aged: AgeChanges,
 }
 
 impl Observer for NodeObserver<'_> {
@@ -47,13 +50,17 @@ impl Observer for NodeObserver<'_> {
                 if let Some((counted, _)) = &mut self.current.counted {
                     counted.record(change);
                 }
+                self.current.aged.record(change);
             }
             Event::Applied(command, shard, outcome) => self.end(command, shard, outcome),
             Event::Panicked(shard, lost) => self.report_lost_blocks(shard, lost),
             Event::Unlocked => self.deliver(),
             Event::Registering(worker) => node.hits().add_worker(worker),
             Event::Imported(worker) => self.reset_statistics(&worker.definition.spec),
-            Event::StreamsEnded(worker) => node.delays.forget_push_gaps(worker),
+            Event::StreamsEnded(worker) => {
+                node.delays.forget_push_gaps(worker);
+                node.cache_ages.forget_worker(worker);
+            }
             Event::RegistryChanged(before) => {
                 node.registry_changed.notify_one();
                 if let Some(before) = before {
@@ -88,6 +95,7 @@ impl<'a> NodeObserver<'a> {
             current: CurrentCommand::default(),
             watched: Vec::new(),
             counted: VecDeque::new(),
+            aged: Vec::new(),
             updating: None,
         }
     }
@@ -97,7 +105,7 @@ impl<'a> NodeObserver<'a> {
         self.current = CurrentCommand {
             worker: shard.worker(command.worker()).map(|(spec, _)| spec),
             watched: feed.is_watched().then(|| feed.collector(shard, command)),
-            counted: None,
+            ..CurrentCommand::default()
         };
         self.current.counted = self.current.worker.clone().and_then(|worker| {
             let hits = hits.get(&worker.tenant, &worker.model)?;
@@ -110,11 +118,12 @@ impl<'a> NodeObserver<'a> {
             worker,
             watched,
             mut counted,
+            aged,
         } = std::mem::take(&mut self.current);
         self.watched.extend(watched);
         let metrics = &self.node.metrics;
         metrics.record_outcome(outcome);
-        if let Some(worker) = worker.filter(|_| outcome.evicted > 0) {
+        if let Some(worker) = worker.as_ref().filter(|_| outcome.evicted > 0) {
             metrics.record_eviction(&worker.tenant, outcome.evicted);
         }
         if let (Some((changes, _)), Command::Events(events)) = (&mut counted, command) {
@@ -122,6 +131,15 @@ impl<'a> NodeObserver<'a> {
             changes.read_capacity(|| shard.stream_entry_count(&events.stream));
         }
         self.counted.extend(counted);
+        if let Some(worker) = worker
+            && !aged.is_empty()
+        {
+            let at_ms = match command {
+                Command::Events(events) => Some(events.at_ms),
+                _ => None,
+            };
+            self.aged.push((aged, worker, at_ms));
+        }
     }
 
     fn deliver(&mut self) {
@@ -130,10 +148,14 @@ impl<'a> NodeObserver<'a> {
         for changes in self.watched.drain(..).chain(unfinished) {
             self.node.feed.send(changes);
         }
+        let now_ms = self.node.unix_ms();
         while let Some((changes, hits)) = self.counted.pop_front() {
             let hits = self.updating.insert(hits);
-            hits.apply(&changes, self.node.unix_ms());
+            hits.apply(&changes, now_ms);
             self.updating = None;
+        }
+        for (changes, worker, at_ms) in self.aged.drain(..) {
+            self.node.cache_ages.apply(&worker, changes, at_ms, now_ms);
         }
     }
 
@@ -169,6 +191,7 @@ impl<'a> NodeObserver<'a> {
     }
 
     fn reset_statistics(&self, worker: &WorkerSpec) {
+        self.node.cache_ages.forget_worker(&worker.id);
         if let Some(hits) = self.node.hits.get(&worker.tenant, &worker.model) {
             hits.reset_worker(&worker.id);
         }
@@ -183,6 +206,7 @@ impl<'a> NodeObserver<'a> {
         }
         node.hits().remove_worker(spec);
         if node.block_sizes(&spec.tenant, &spec.model).is_empty() {
+            node.cache_ages.forget_model(spec);
             node.hits
                 .mark_unused(&spec.tenant, &spec.model, node.unix_ms());
         }

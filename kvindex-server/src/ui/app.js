@@ -2,7 +2,7 @@
 
 import { ApiError, callApi, getReadiness, getToken, setToken } from "./calls.js";
 import { drawCluster, drawPools, isSingleNode } from "./cluster.js";
-import { byId, el, modelKey, modelName, setText, time, updateChildren } from "./draw.js";
+import { byId, el, modelKey, modelName, setText, time, timeOfDay, updateChildren } from "./draw.js";
 import { drawEngines } from "./engines.js";
 import { explainHotPrefix, initExplain } from "./explain.js";
 import { drawFigures, hasOnlyQueries } from "./figures.js";
@@ -39,6 +39,7 @@ const data = {
 let timer;
 let polling = false;
 let updatedAt = 0;
+let hasFailed = false;
 
 async function poll() {
   clearTimeout(timer);
@@ -65,11 +66,13 @@ async function update() {
   }
   const unreachable = errors.find((error) => error.status === 0);
   if (unreachable !== undefined) {
-    draw(readiness, [{ level: "bad", text: `Connection failed: ${unreachable.message}`, details: "The data on this page is outdated." }]);
+    hasFailed = true;
+    draw({ ready: false, reason: "" }, [{ level: "bad", text: `Connection failed: ${unreachable.message}` }]);
     return Math.max(pollPause(), POLL_PAUSE_AFTER_ERROR_MS);
   }
   const problems = failures.filter(({ title }) => title !== undefined).map(problemOf);
-  if (problems.every(({ level }) => level !== "bad")) updatedAt = Date.now();
+  hasFailed = problems.some(({ level }) => level === "bad");
+  if (!hasFailed) updatedAt = Date.now();
   draw(readiness, problems);
   const retryAfterMs = Math.max(0, ...errors.map((error) => error.retryAfter)) * 1000;
   return Math.max(pollPause(), retryAfterMs);
@@ -103,6 +106,8 @@ async function loadAll() {
   ]);
   data.traffic = traffic ?? data.traffic;
   data.hits = hits ?? data.hits;
+  // The earlier figures must keep their own label.
+  if (hits === undefined && data.hits !== undefined) byId("hit-minutes").value = `${data.hits.minutes}`;
   data.hot = hot ?? data.hot;
   data.schedule = schedule ?? data.schedule;
   data.cluster = cluster;
@@ -163,14 +168,14 @@ function drawSelectedModels() {
   if (data.traffic !== undefined) {
     const series = selected === ALL_MODELS ? data.traffic.total : models[0].series;
     const streams = data.streams.filter(({ worker }) => isSelected(worker));
-    drawFigures({ traffic: data.traffic, series, workers, awaitedWorkers: data.awaitedWorkers, streams });
+    drawFigures({ traffic: data.traffic, series, workers, awaitedWorkers: data.awaitedWorkers, streams, end: endText() });
     placeIndexSections(hasOnlyQueries(series));
   }
   if (workers !== undefined) drawEngines(workers, models);
   drawPulls(data.schedule?.models.filter(isSelected) ?? []);
   if (hits !== undefined) {
     drawLosses(hits, data.schedule);
-    drawHits(hits);
+    drawHits(hits, endText());
   }
 }
 
@@ -195,15 +200,25 @@ function drawSuggestions(workers) {
   const option = ({ value }) => el("option", { value });
   updateChildren(byId("models"), items(workers.map((worker) => worker.model)), option);
   updateChildren(byId("tenants"), items(workers.map((worker) => worker.tenant)), option);
-  if (byId("explain-model").value === "" && workers.length > 0) byId("explain-model").value = workers[0].model;
+  // The default shows only until the user has changed the field.
+  byId("explain-model").defaultValue = workers[0]?.model ?? "";
 }
 
-/** Shows the age of the data if it is outdated. */
+/** Returns true from the first failed call on, and if a call has not returned for a long time. */
+const isOutdated = () => updatedAt > 0 && (hasFailed || Date.now() - updatedAt > POLL_PAUSE_AFTER_ERROR_MS + pollPause());
+
+/** Returns the name of the moment at which the figures end. */
+const endText = () => (isOutdated() ? timeOfDay(updatedAt) : "now");
+
+/** Shows whether the data is outdated. The page is then grey, and has a warning that is always in view. */
 function drawAge() {
-  const age = Date.now() - updatedAt;
-  const outdated = updatedAt > 0 && age > POLL_PAUSE_AFTER_ERROR_MS + pollPause();
-  if (updatedAt > 0) setText("age", outdated ? `last update ${time(age)} ago` : "up to date");
+  const outdated = isOutdated();
+  if (updatedAt > 0) setText("age", outdated ? `last update ${time(Date.now() - updatedAt)} ago` : "up to date");
   byId("age").classList.toggle("bad", outdated);
+  setText("outdated", outdated ? `Not up to date: figures on this page are from ${timeOfDay(updatedAt)}.` : "");
+  if (outdated === document.body.classList.contains("outdated")) return;
+  document.body.classList.toggle("outdated", outdated);
+  drawSelectedModels();
 }
 
 function openSignIn(reason) {
@@ -248,7 +263,11 @@ function unfold(hash) {
 
 for (const link of document.querySelectorAll("nav a")) link.addEventListener("click", () => unfold(link.hash));
 
-document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : poll()));
+document.addEventListener("visibilitychange", () => {
+  if (document.hidden) return clearTimeout(timer);
+  drawAge();
+  poll();
+});
 
 const THEME_KEY = "kvindex-theme";
 const THEMES = ["auto", "light", "dark"];

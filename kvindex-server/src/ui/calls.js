@@ -21,9 +21,12 @@ export function setToken(token) {
 
 // Timeout of a call, longer than a node needs to answer. Without it, a call that hangs would stop the polling.
 const TIMEOUT_MS = 15_000;
+const PROXY_FAILURES = [502, 503, 504];
 
 /** Calls the API and returns the parsed response. Throws an `ApiError` if the call fails. */
 export async function callApi(path, body) {
+  // A browser cannot send other characters in a header.
+  if (/[^ -~]/.test(getToken())) throw new ApiError(401, "it has a character that no token has, such as a curly quote");
   const headers = { "grpc-timeout": `${TIMEOUT_MS}m` };
   if (getToken() !== "") headers.authorization = `Bearer ${getToken()}`;
   if (body !== undefined) headers["content-type"] = "application/json";
@@ -43,6 +46,8 @@ export async function callApi(path, body) {
     message = JSON.parse(text).error.message;
   } catch {
     // The error is from a proxy, not from the node.
+    if (PROXY_FAILURES.includes(response.status)) throw new ApiError(0, `the node cannot be reached; its proxy answers with status ${response.status}`);
+    if (response.headers.get("content-type")?.includes("html")) message = `a proxy answers with status ${response.status}`;
   }
   throw new ApiError(response.status, message.slice(0, 400), Number(response.headers.get("retry-after")) || 0);
 }

@@ -36,7 +36,7 @@ export function setText(id, text) {
 
 /**
  * Replaces the children of `parent` by elements for `items`, in order. Children whose item has not changed are reused, which
- * keeps focus, selection and scroll position. A child that is replaced stays unfolded.
+ * keeps selection and scroll position. A child that is replaced stays unfolded, and keeps the focus.
  */
 export function updateChildren(parent, items, create) {
   const oldByKey = new Map([...parent.children].map((child) => [child.dataset.key, child]));
@@ -51,8 +51,18 @@ export function updateChildren(parent, items, create) {
     return child;
   });
   const unchanged = children.length === parent.children.length && children.every((child, i) => child === parent.children[i]);
-  if (!unchanged) parent.replaceChildren(...children);
+  if (unchanged) return;
+  const focused = [...parent.children].find((child) => child.contains(document.activeElement));
+  const position = focused && focusable(focused).indexOf(document.activeElement);
+  parent.replaceChildren(...children);
+  const successor = focused && children.find((child) => child.dataset.key === focused.dataset.key);
+  if (successor) focusable(successor)[position]?.focus({ preventScroll: true });
 }
+
+const focusable = (element) => [...element.querySelectorAll("a, button, summary, [tabindex]")];
+
+/** Formats a time as 14:05:07, in the user's time zone. */
+export const timeOfDay = (unixMs) => new Date(unixMs).toLocaleTimeString("en-GB");
 
 /** Creates a table row. Each cell is `[column, classes, ...children]`; narrow screens show the column's name in the cell. */
 export function row(...cells) {
@@ -130,6 +140,13 @@ export function time(ms) {
   if (ms < 120_000) return `${(ms / 1000).toFixed(1)} s`;
   if (ms < 7_200_000) return `${integerFormat.format(ms / 60_000)} min`;
   return `${integerFormat.format(ms / 3_600_000)} h`;
+}
+
+/** Formats the ages at eviction of a rank's tiers, such as `4 min, host 50 min`. */
+export function evictionAges(caches) {
+  const known = caches.filter((cache) => isMeasured(cache.eviction_age_ms));
+  const texts = known.map(({ tier, eviction_age_ms: ms }) => (tier === "device" ? time(ms) : `${tier} ${time(ms)}`));
+  return texts.join(", ") || NOT_MEASURED;
 }
 
 /** Formats a number with its noun: 1 block, 2 blocks. */

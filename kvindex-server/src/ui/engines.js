@@ -1,6 +1,6 @@
 // Shows each engine's requests and load, and the flags that engines lack.
 
-import { NOT_MEASURED, byId, count, el, isMeasured, measured, number, row, setText, shareBar, someNames, time, updateChildren, withCode } from "./draw.js";
+import { NOT_MEASURED, byId, count, el, evictionAges, isMeasured, measured, number, row, setText, shareBar, someNames, time, updateChildren, withCode } from "./draw.js";
 import { STATES, descriptionOf, matchesFilter } from "./streams.js";
 
 // Rows that are shown at first, so that the sections below stay near.
@@ -19,9 +19,12 @@ const STATUSES = Object.keys(STATUS_CLASSES);
 export function drawEngines(workers, models) {
   const trafficById = new Map(models.flatMap(measuredEngines).map((traffic) => [traffic.worker_id, traffic]));
   const engines = workers.map((worker) => engineOf(worker, trafficById.get(worker.worker_id) ?? {}));
-  engines.sort((one, other) => STATUSES.indexOf(one.status) - STATUSES.indexOf(other.status));
-
   const hasFilter = engines.length > FIRST_ROWS;
+  const worst = hasFilter ? worstEngines(engines) : [];
+  // The worst of the engines that serve follow those that are unreachable.
+  const place = (engine) => (worst.includes(engine) ? 0.5 : STATUSES.indexOf(engine.status));
+  engines.sort((one, other) => place(one) - place(other));
+
   const filter = hasFilter ? byId("engine-filter").value : "";
   const found = engines.filter(({ worker, status, events }) => matchesFilter(filter, worker, [status, events.text]));
   const isExpanded = byId("all-engines").ariaExpanded === "true";
@@ -36,6 +39,24 @@ export function drawEngines(workers, models) {
   setText("engine-summary", summaryOf(engines));
   setText("engine-note", noteOf(engines, found, shown));
   drawProblems(workers);
+}
+
+// What makes an engine bad. The engine with the highest value of each is among the first rows.
+const BADNESS = [
+  ({ traffic }) => traffic.errors,
+  ({ traffic }) => traffic.waiting,
+  ({ traffic }) => traffic.ttft_mean_ms,
+  ({ traffic }) => (isMeasured(traffic.hit_rate) ? -traffic.hit_rate : undefined),
+  ({ events }) => Number(events.state === "suspect"),
+];
+
+/** Returns the worst engine by each measure in which the reachable engines differ. */
+function worstEngines(engines) {
+  return BADNESS.flatMap((badness) => {
+    const known = engines.filter((engine) => engine.status !== "unreachable" && isMeasured(badness(engine)));
+    known.sort((one, other) => badness(other) - badness(one));
+    return known.length > 0 && badness(known[0]) > badness(known.at(-1)) ? [known[0]] : [];
+  });
 }
 
 /** Returns the traffic of a model's engines. Requests are known only if a router reports them. */
@@ -53,7 +74,15 @@ function engineOf(worker, traffic) {
     events: eventsOf(worker),
     flags: worker.problems.map((problem) => problem.flag).filter(Boolean),
     traffic,
+    ages: evictionAges(youngestCaches(worker)),
   };
+}
+
+/** Returns for each tier the cache of the rank that evicts soonest. */
+function youngestCaches(worker) {
+  const caches = worker.streams.flatMap((stream) => stream.caches).filter((cache) => isMeasured(cache.eviction_age_ms));
+  const byTier = Map.groupBy(caches, (cache) => cache.tier);
+  return [...byTier.values()].map((ranks) => ranks.reduce((one, other) => (other.eviction_age_ms < one.eviction_age_ms ? other : one)));
 }
 
 /** Returns the state of a worker's KV events, by its worst stream. */
@@ -76,7 +105,7 @@ function noteOf(engines, found, shown) {
   return "";
 }
 
-function engineRow({ id, description, status, events, flags, traffic }) {
+function engineRow({ id, description, status, events, flags, traffic, ages }) {
   const isEventProblem = events.state === "suspect" || events.state === "partial";
   const bar = (share) => (isMeasured(share) ? shareBar(share) : NOT_MEASURED);
   const flagLabel = flags.length > 0 && el("span.flags", { title: flags.join(" ") }, `${count(flags.length, "flag")} to change`);
@@ -85,11 +114,12 @@ function engineRow({ id, description, status, events, flags, traffic }) {
     ["state", "", el(`span.state.${STATUS_CLASSES[status]}`, {}, status), el(isEventProblem ? `span.sub.${events.state}` : "span.sub", {}, events.text)],
     ["requests", ".num", measured(traffic.requests, number)],
     ["errors", traffic.errors > 0 ? ".num.failed" : ".num", measured(traffic.errors, number)],
-    ["running", ".num.wide-only", measured(traffic.running, number)],
+    ["running", ".num", measured(traffic.running, number)],
     ["waiting", ".num", measured(traffic.waiting, number)],
     ["mean TTFT", ".num", time(traffic.ttft_mean_ms)],
     ["hit rate", ".meter", bar(traffic.hit_rate)],
-    ["KV use", ".meter.load.wide-only", bar(traffic.cache_use)],
+    ["KV use", ".meter.load", bar(traffic.cache_use)],
+    ["evicts after", ".num.ages", ages],
   );
 }
 

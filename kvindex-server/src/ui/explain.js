@@ -2,7 +2,7 @@
 
 import { ApiError, callApi } from "./calls.js";
 import { stateLabel } from "./streams.js";
-import { byId, count, el, number, percent, setText, someNames, svg, withCode } from "./draw.js";
+import { byId, count, el, number, percent, setText, someNames, svg, timeOfDay, withCode } from "./draw.js";
 
 // Maximum workers shown, best matches first.
 const MAX_WORKERS = 500;
@@ -16,7 +16,7 @@ const UNUSABLE = "cached, but an earlier block is missing";
 // Formats that are the body of a request, each with its API; the node finds an empty one from the fields.
 const REQUEST_APIS = { request: "", messages: "messages" };
 const PROMPT_FIELDS = ["messages", "prompt", "input", "input_ids", "token_ids"];
-const AFTER_SERVING = "This is the cache as it is now. If the request has already been served, it may have missed, and stored these blocks itself. If a block was removed since the client's previous request, that may be the cause. To see whether the client changed the prompt, run `kvindex explain --request REQUEST.json --previous EARLIER.json`.";
+const AFTER_SERVING = "If the request has already been served, it may have missed, and stored these blocks itself. If a block was removed since the client's previous request, that may be the cause. To see whether the client changed the prompt, run `kvindex explain --request REQUEST.json --previous EARLIER.json`.";
 const MISSING_TEMPLATE = "Text is tokenized without the model's chat template, so it does not match a cached chat. Paste the whole request.";
 const PLACEHOLDERS = {
   text: "The prompt of a completions request. One of the model's engines tokenizes it.",
@@ -93,7 +93,7 @@ async function run(fillForm) {
     await fillForm();
     const { prompt, estimate } = await readPrompt();
     const response = await callApi("v1/explain", JSON.stringify({ prompt, top_k: MAX_WORKERS }));
-    setText("explain-status", `${engineCount(response.workers)}, answered in ${number(response.timing.hash_us + response.timing.search_us)} µs`);
+    setText("explain-status", `${engineCount(response.workers)} at ${timeOfDay(Date.now())}, answered in ${number(response.timing.hash_us + response.timing.search_us)} µs`);
     draw(response);
     const note = noteAbout(response);
     if (note) byId("explain-result").prepend(el("p.notice", {}, withCode(note)));
@@ -111,7 +111,7 @@ async function run(fillForm) {
 function noteAbout({ no_match: noMatch, workers: [best] }) {
   if (noMatch || best === undefined) return "";
   const format = byId("explain-format").value;
-  if (format in REQUEST_APIS && best.reason === "complete") return AFTER_SERVING;
+  if (format in REQUEST_APIS && best.reason === "complete") return `This is the cache as it was at ${timeOfDay(Date.now())}. ${AFTER_SERVING}`;
   return format === "text" && best.matched.matched_tokens === 0 ? MISSING_TEMPLATE : "";
 }
 
@@ -155,7 +155,7 @@ function draw(response) {
   const sample = (kind) => svg("svg", { viewBox: "0 0 16 12", "aria-hidden": "true" }, svg(`rect.${kind}`, { x: 1, y: 1, width: 14, height: 10, rx: 2 }));
   const entry = ([kind, text]) => el("span", {}, sample(kind), text);
   const legend = [...tiers.map((tier) => [tierClass(tier), tier]), ["t-none", "not cached"], ["t-unusable", UNUSABLE]];
-  const intro = el("p.muted", {}, `${number(response.prompt_tokens)} tokens, from left to right. Colours show the slowest tier that is needed to read the prompt up to each block.`);
+  const intro = el("p.muted", {}, `${number(response.prompt_tokens)} tokens, from left to right. Colours show the slowest tier that is needed to read the prompt up to each block. ${response.history}`);
   byId("explain-result").replaceChildren(notice, intro, poolOf(response), el("div.legend", {}, legend.map(entry)), ...groupsOf(response.workers).map((group) => matchOf(group, response.prompt_tokens)));
 }
 
@@ -168,7 +168,7 @@ function poolOf({ pool }) {
 /** Groups workers that differ only in name and address, like `kvindex explain`. */
 function groupsOf(workers) {
   const key = ({ matched, ...reason }) =>
-    JSON.stringify([reason, matched.matched_tokens, matched.with_pool_tokens, matched.block_size, matched.tiers, matched.doubts, matched.trust?.state, matched.trust?.reason]);
+    JSON.stringify([reason, matched.matched_tokens, matched.with_pool_tokens, matched.block_size, matched.tiers, matched.doubts, matched.drained, matched.trust?.state, matched.trust?.reason]);
   return [...Map.groupBy(workers, key).values()];
 }
 
@@ -193,6 +193,7 @@ function matchOf(group, promptTokens) {
       el("b", {}, namesOf(group)),
       el("span.muted", {}, group.length > 1 ? engineCount(group) : [matched.address, matched.role].filter(Boolean).join(" · ")),
       stateLabel(trust.state),
+      matched.drained && el("span.state.pending", {}, "drained"),
       el("span.length", {}, lengthOf(worker, promptTokens))),
     bar(worker, promptTokens),
     el("div.reason", {}, reasonOf(worker)),

@@ -20,24 +20,25 @@ const ERRORS_BAD = 0.05;
 /** Returns true if the index answers queries, and no router reports requests. */
 export const hasOnlyQueries = ({ summary }) => summary.queries > 0 && summary.requests === 0;
 
-/** Draws the figures of `series`, which is a part of the response `traffic`. `workers` and `streams` are of the same models. */
-export function drawFigures({ traffic, series, workers, awaitedWorkers, streams }) {
+/** Draws the figures of `series`, which is a part of the response `traffic`. `workers` and `streams` are of the same models.
+ * `end` is "now", or the time of day of outdated figures. */
+export function drawFigures({ traffic, series, workers, awaitedWorkers, streams, end }) {
   // An idle model has no steps, and its summary holds for each of them.
   const allSteps = series.steps.length > 0 ? series.steps : traffic.total.steps.map(() => series.summary);
   const steps = recentSteps(allSteps, traffic.step_ms);
   const showsQueries = hasOnlyQueries(series);
   const figures = showsQueries
     ? [queries(series, traffic.step_ms), queryLatency(series), matchedShare(series)]
-    : [hitRate(series), firstToken(series), errors(series), waiting(series)];
+    : [hitRate(series), firstToken(series), errors(series), waiting(series, end)];
   const items = figures.map(({ read, format, minTop, ...texts }) => {
     const values = steps.map(read);
     const top = Math.max(minTop, ...values.filter(isMeasured));
-    return { key: texts.name, ...texts, curve: { values, top, format, stepMs: traffic.step_ms } };
+    return { key: texts.name, ...texts, curve: { values, top, format, stepMs: traffic.step_ms, end } };
   });
   if (showsQueries) items.push(liveStreams(streams));
   updateChildren(byId("figures"), items, figureElement);
   const subject = showsQueries ? "queries" : "requests";
-  const notes = [`${number(series.summary[subject])} in the last ${traffic.minutes} minutes, at all nodes`];
+  const notes = [`${number(series.summary[subject])} in the ${end === "now" ? `last ${traffic.minutes} minutes` : `${traffic.minutes} minutes before ${end}`}, at all nodes`];
   for (const node of traffic.missing_nodes) notes.push(`node ${node} did not respond, so its ${subject} are missing`);
   setText("figures-title", showsQueries ? "Queries" : "Requests");
   setText("figures-note", notes.join("; "));
@@ -146,7 +147,7 @@ function errorNote(summary) {
   return notes.join("; ");
 }
 
-function waiting({ summary, waiting_now: now }) {
+function waiting({ summary, waiting_now: now }, end) {
   return {
     name: "Waiting requests",
     kind: "waiting",
@@ -154,7 +155,7 @@ function waiting({ summary, waiting_now: now }) {
     format: number,
     minTop: MIN_WAITING_SCALE,
     value: measured(now, number),
-    note: isMeasured(summary.waiting) ? `now; the peak was ${number(summary.waiting)}` : "no queue is known",
+    note: isMeasured(summary.waiting) ? `${end === "now" ? end : `at ${end}`}; the peak was ${number(summary.waiting)}` : "no queue is known",
   };
 }
 
@@ -165,7 +166,7 @@ function figureElement({ name, kind, value, note, curve }) {
     el("h3", {}, name),
     el("p.value", {}, value),
     el("p.note", {}, note),
-    curve === undefined ? "" : plot({ ...curve, label: plotLabel(name, curve) }),
+    curve === undefined ? "" : plot({ ...curve, name, label: plotLabel(name, curve) }),
   );
 }
 
@@ -181,6 +182,7 @@ function nextStep(summary, workers, awaitedWorkers) {
     if (awaitedWorkers.length > 0) return "No engine is ready yet. The notices below say why.";
     return "No engine is registered. Add one with `kvindex register HOST:PORT`, in the configuration file or by discovery.";
   }
+  if (workers?.every((worker) => worker.drained)) return "All engines are drained, so they get no requests. `kvindex undrain WORKER` ends that.";
   if (summary.requests === 0) {
     return "No request has ended in this time, and no query has named a known model. Send requests to the address that `kvindex router` has printed, or query this node from your own router.";
   }

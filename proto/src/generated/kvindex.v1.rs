@@ -846,6 +846,13 @@ pub struct ExplainResponse {
     /// then reuse less than the prefix that two prompts share.
     #[prost(bool, tag = "7")]
     pub hybrid_model: bool,
+    /// The node may have forgotten removals up to this time, in milliseconds since the Unix epoch; absent if it knows all
+    /// removals since these workers were registered.
+    #[prost(uint64, optional, tag = "8")]
+    pub history_since_ms: ::core::option::Option<u64>,
+    /// The same as a sentence.
+    #[prost(string, tag = "9")]
+    pub history: ::prost::alloc::string::String,
 }
 /// Why one worker's match has its length.
 #[cfg_attr(
@@ -1127,6 +1134,9 @@ pub struct ModelHits {
     /// `headline`, and then the possible gains in a few sentences.
     #[prost(string, tag = "3")]
     pub summary: ::prost::alloc::string::String,
+    /// How long a conversation can now pause before its cache is gone, as a sentence; empty if no cache has evicted blocks.
+    #[prost(string, tag = "24")]
+    pub eviction_age: ::prost::alloc::string::String,
     /// Causes of lost hits, alarms first.
     #[prost(message, repeated, tag = "4")]
     pub findings: ::prost::alloc::vec::Vec<HitFinding>,
@@ -2466,7 +2476,7 @@ pub struct Served {
     derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema),
     serde(default)
 )]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerStream {
     /// The data-parallel rank.
     #[prost(uint32, tag = "1")]
@@ -2495,6 +2505,34 @@ pub struct WorkerStream {
         schema(value_type = HashCheck, default = "")
     )]
     pub hash_check: i32,
+    /// The device, and each other tier that has held blocks or has a known capacity; fastest first.
+    #[prost(message, repeated, tag = "7")]
+    pub caches: ::prost::alloc::vec::Vec<StreamCache>,
+}
+/// What one rank holds on one tier.
+#[cfg_attr(
+    feature = "server",
+    derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema),
+    serde(default)
+)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamCache {
+    /// The tier, such as `device` or `host`.
+    #[prost(string, tag = "1")]
+    pub tier: ::prost::alloc::string::String,
+    /// Number of cached blocks, in all KV-cache groups.
+    #[prost(uint64, tag = "2")]
+    pub blocks: u64,
+    /// Number of cached tokens. With several KV-cache groups, those of the group that has the most.
+    #[prost(uint64, tag = "3")]
+    pub tokens: u64,
+    /// The capacity in tokens; absent if the engine does not report it.
+    #[prost(uint64, optional, tag = "4")]
+    pub capacity_tokens: ::core::option::Option<u64>,
+    /// How long an unused block now stays in this cache, in milliseconds. An estimate; absent until the node has seen
+    /// blocks come and go.
+    #[prost(uint64, optional, tag = "5")]
+    pub eviction_age_ms: ::core::option::Option<u64>,
 }
 /// An inference engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

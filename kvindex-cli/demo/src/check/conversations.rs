@@ -19,6 +19,9 @@ const ENGINES: [&str; 3] = ["simulated-0", "simulated-1", "simulated-2"];
 /// Number of clients, each running one conversation at a time. Together they send about three
 /// requests a second.
 const CLIENTS: u32 = 7;
+/// This client puts the time into its system prompt, as many agents do, and so breaks its cache.
+const CARELESS_CLIENT: u32 = 0;
+const CARELESS_HEADERS: [(&str, &str); 1] = [("user-agent", "careless-agent")];
 /// A conversation has 4 to 8 turns, so that the clients do not begin new ones all at once.
 const MIN_TURNS: u32 = 4;
 const TURN_CHOICES: u32 = 5;
@@ -70,16 +73,24 @@ async fn talk(url: &str, model: &str, client: u32) {
     let mut conversation = client;
     loop {
         for turn in 0..MIN_TURNS + conversation % TURN_CHOICES {
-            let messages = (0..=2 * turn).map(|position| message(conversation, position));
+            let mut messages: Vec<_> = (0..=2 * turn)
+                .map(|position| message(conversation, position))
+                .collect();
+            let mut headers = &[][..];
+            if client == CARELESS_CLIENT {
+                let system = format!("You are a helpful assistant. The time is 10:0{turn}.");
+                messages.insert(0, json!({"role": "system", "content": system}));
+                headers = &CARELESS_HEADERS;
+            }
             let chat = json!({
                 "model": model,
-                "messages": messages.into_iter().collect::<Vec<_>>(),
+                "messages": messages,
                 "stream": true,
                 "stream_options": {"include_usage": true},
                 "max_tokens": ANSWER_TOKENS,
             });
             // Ignore errors, because the status displays show them.
-            let _ = post(url, &[], &chat).await;
+            let _ = post(url, headers, &chat).await;
             sleep(THINKING_TIME).await;
         }
         conversation = conversation.wrapping_add(CLIENTS);

@@ -39,6 +39,8 @@ fn worker(id: &str, blocks: u64, tiers: Vec<v1::TierMatch>, detail: &str) -> v1:
 
 fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
     v1::ExplainResponse {
+        history: String::new(),
+        history_since_ms: None,
         pool: None,
         freshness: None,
         workers,

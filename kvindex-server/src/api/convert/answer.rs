@@ -13,7 +13,7 @@ use prost::Message;
 
 use super::descriptions::DescriptionCache;
 use super::fields::FieldWriter;
-use super::reason_text::reason_text;
+use super::reason_text::{history_text, reason_text};
 use super::transfer::{stated_transfer, worker_transfer};
 use crate::config::PoolConfig;
 use crate::node::{
@@ -113,6 +113,16 @@ impl MatchAnswer {
     }
 }
 
+fn stream_cache(cache: &crate::node::ListedCache) -> v1::StreamCache {
+    v1::StreamCache {
+        tier: cache.tier.to_string(),
+        blocks: cache.blocks as u64,
+        tokens: cache.tokens,
+        capacity_tokens: cache.capacity_tokens,
+        eviction_age_ms: cache.eviction_age.map(|age| age.as_millis() as u64),
+    }
+}
+
 /// Converts the result of an `Explain` call.
 pub(crate) fn explain_response(
     explained: ExplainResult,
@@ -161,6 +171,8 @@ pub(crate) fn explain_response(
         }
     };
     v1::ExplainResponse {
+        history_since_ms: explained.history_since_ms,
+        history: history_text(explained.history_since_ms, now_ms),
         workers: explained.workers.into_iter().map(worker).collect(),
         prompt_tokens: tokens as u64,
         timing: Some(timing),
@@ -491,6 +503,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         trust: Some(trust(&stream.trust)),
         blocks: stream.blocks as u64,
         hash_check: hash_check(stream.hash_check).into(),
+        caches: stream.caches.iter().map(stream_cache).collect(),
     };
     let mut ranks = listed.definition.ranks();
     ranks.extend(listed.streams.iter().map(|stream| stream.dp_rank));

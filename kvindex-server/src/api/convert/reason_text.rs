@@ -3,6 +3,7 @@
 
 use jiff::Timestamp;
 use kvindex_core::query::Reason;
+use kvindex_traffic::short_duration;
 use std::time::Duration;
 
 /// Returns the reason as a sentence. `now_ms` is the time in milliseconds since the Unix epoch.
@@ -37,21 +38,21 @@ pub(super) fn reason_text(reason: &Reason, now_ms: u64) -> String {
     }
 }
 
+/// Says how far back the node knows removals.
+pub(super) fn history_text(since_ms: Option<u64>, now_ms: u64) -> String {
+    let Some(since_ms) = since_ms else {
+        return "The node remembers all removals since these engines were registered.".into();
+    };
+    let age = short_duration(Duration::from_millis(now_ms.saturating_sub(since_ms)));
+    format!(
+        "The node remembers the removals of the last {age}, since {}.",
+        time_of_day(since_ms)
+    )
+}
+
 fn time_of_day(unix_ms: u64) -> String {
     let time = Timestamp::from_millisecond(unix_ms as i64).unwrap_or_default();
     time.strftime("%T UTC").to_string()
-}
-
-/// Formats a duration in its largest suitable unit.
-fn short_duration(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    match seconds {
-        0 => format!("{} ms", duration.as_millis()),
-        1..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
-    }
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ class ExplainRequest(_message.Message):
     def __init__(self, prompt: _Optional[_Union[_match_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., consistency: _Optional[_Union[_match_pb2.Consistency, str]] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
-    __slots__ = ("workers", "prompt_tokens", "timing", "no_match", "pool", "freshness", "hybrid_model")
+    __slots__ = ("workers", "prompt_tokens", "timing", "no_match", "pool", "freshness", "hybrid_model", "history_since_ms", "history")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +70,8 @@ class ExplainResponse(_message.Message):
     POOL_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
     HYBRID_MODEL_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerExplanation]
     prompt_tokens: int
     timing: _match_pb2.Timing
@@ -77,7 +79,9 @@ class ExplainResponse(_message.Message):
     pool: _match_pb2.PoolMatch
     freshness: _match_pb2.Freshness
     hybrid_model: bool
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerExplanation, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., timing: _Optional[_Union[_match_pb2.Timing, _Mapping]] = ..., no_match: _Optional[_Union[_match_pb2.NoMatch, _Mapping]] = ..., pool: _Optional[_Union[_match_pb2.PoolMatch, _Mapping]] = ..., freshness: _Optional[_Union[_match_pb2.Freshness, _Mapping]] = ..., hybrid_model: bool = ...) -> None: ...
+    history_since_ms: int
+    history: str
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerExplanation, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., timing: _Optional[_Union[_match_pb2.Timing, _Mapping]] = ..., no_match: _Optional[_Union[_match_pb2.NoMatch, _Mapping]] = ..., pool: _Optional[_Union[_match_pb2.PoolMatch, _Mapping]] = ..., freshness: _Optional[_Union[_match_pb2.Freshness, _Mapping]] = ..., hybrid_model: bool = ..., history_since_ms: _Optional[int] = ..., history: _Optional[str] = ...) -> None: ...
 
 class WorkerExplanation(_message.Message):
     __slots__ = ("matched", "prompt_blocks", "broke_at", "held_beyond", "reason", "detail", "at_ms", "seq", "tier")

@@ -184,10 +184,11 @@ class HitsResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelHits, _Mapping]]] = ..., minutes: _Optional[int] = ..., period_ms: _Optional[int] = ..., missing_nodes: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ...) -> None: ...
 
 class ModelHits(_message.Message):
-    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "hit_rate_source", "headline", "disputed", "routed_hit_rate", "losses", "not_checked", "missing_prompts")
+    __slots__ = ("tenant", "model", "summary", "eviction_age", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "hit_rate_source", "headline", "disputed", "routed_hit_rate", "losses", "not_checked", "missing_prompts")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    EVICTION_AGE_FIELD_NUMBER: _ClassVar[int]
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
     HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -211,6 +212,7 @@ class ModelHits(_message.Message):
     tenant: str
     model: str
     summary: str
+    eviction_age: str
     findings: _containers.RepeatedCompositeFieldContainer[HitFinding]
     hit_rate: float
     prompt_tokens: int
@@ -231,7 +233,7 @@ class ModelHits(_message.Message):
     losses: _containers.RepeatedCompositeFieldContainer[CacheLoss]
     not_checked: str
     missing_prompts: str
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., hit_rate_source: _Optional[_Union[HitRateSource, str]] = ..., headline: _Optional[str] = ..., disputed: bool = ..., routed_hit_rate: _Optional[float] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ..., not_checked: _Optional[str] = ..., missing_prompts: _Optional[str] = ...) -> None: ...
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., eviction_age: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., hit_rate_source: _Optional[_Union[HitRateSource, str]] = ..., headline: _Optional[str] = ..., disputed: bool = ..., routed_hit_rate: _Optional[float] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ..., not_checked: _Optional[str] = ..., missing_prompts: _Optional[str] = ...) -> None: ...
 
 class CacheLoss(_message.Message):
     __slots__ = ("cause", "requests", "tokens", "estimated_tokens", "message", "remedy", "sources", "title")

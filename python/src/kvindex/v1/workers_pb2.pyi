@@ -414,7 +414,7 @@ class Served(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
-    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check")
+    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "caches")
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -422,6 +422,7 @@ class WorkerStream(_message.Message):
     TRUST_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     HASH_CHECK_FIELD_NUMBER: _ClassVar[int]
+    CACHES_FIELD_NUMBER: _ClassVar[int]
     dp_rank: int
     endpoint: str
     replay_endpoint: str
@@ -429,4 +430,19 @@ class WorkerStream(_message.Message):
     trust: _match_pb2.Trust
     blocks: int
     hash_check: HashCheck
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[_match_pb2.Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ...) -> None: ...
+    caches: _containers.RepeatedCompositeFieldContainer[StreamCache]
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[_match_pb2.Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., caches: _Optional[_Iterable[_Union[StreamCache, _Mapping]]] = ...) -> None: ...
+
+class StreamCache(_message.Message):
+    __slots__ = ("tier", "blocks", "tokens", "capacity_tokens", "eviction_age_ms")
+    TIER_FIELD_NUMBER: _ClassVar[int]
+    BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CAPACITY_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    EVICTION_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    tier: str
+    blocks: int
+    tokens: int
+    capacity_tokens: int
+    eviction_age_ms: int
+    def __init__(self, tier: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., capacity_tokens: _Optional[int] = ..., eviction_age_ms: _Optional[int] = ...) -> None: ...
