@@ -101,7 +101,7 @@ def test_each_tier_has_its_age_and_the_metrics_have_no_token(node):
 
 
 def test_explain_says_how_far_back_it_knows():
-    # The journal of this node has 58,000 blocks in each shard.
+    # The journal of this node has 44,000 blocks in each shard.
     node = Node("--max-index", "16MiB")
     engine = PushingEngine(node, "a")
 

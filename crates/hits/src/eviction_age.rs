@@ -21,15 +21,19 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One of this many blocks can be a marker, so that most removals need no lookup.
-const BLOCKS_PER_CANDIDATE: u64 = 8;
+/// About one block in this many tokens can be a marker, so that most removals need no lookup.
+const TOKENS_PER_CANDIDATE: u32 = 128;
+/// At least one of this many blocks can be a marker, however small the blocks are.
+const MAX_BLOCKS_PER_CANDIDATE: u32 = 8;
 /// The number of blocks before a store event that are searched for its conversation's marker.
 const SEARCHED_BLOCKS: usize = 128;
-/// Maximum number of markers of one cache: 2 KiB.
+/// Maximum number of markers of one cache: 3 KiB.
 const MAX_MARKERS: usize = 128;
 
-fn is_candidate(block: &SequenceHash) -> bool {
-    block.0.is_multiple_of(BLOCKS_PER_CANDIDATE)
+#[inline]
+fn is_candidate(block: SequenceHash, block_size: u32) -> bool {
+    let blocks = TOKENS_PER_CANDIDATE >> block_size.max(1).ilog2();
+    block.0 & u64::from(blocks.clamp(1, MAX_BLOCKS_PER_CANDIDATE) - 1) == 0
 }
 
 #[derive(Debug)]
@@ -38,6 +42,7 @@ enum MarkerChange {
     Stored {
         last: SequenceHash,
         previous: Option<SequenceHash>,
+        tokens: u64,
     },
     Removed(SequenceHash),
 }
@@ -49,34 +54,50 @@ pub struct AgeChanges {
     /// The clears precede all of `changes`.
     has_cleared_all: bool,
     cleared: Vec<Tier>,
-    changes: Vec<(Tier, MarkerChange)>,
+    changes: Vec<(Tier, Group, MarkerChange)>,
     dp_rank: DpRank,
 }
 
 impl AgeChanges {
-    /// Records a change of the index. Only the first KV-cache group of a hybrid model counts.
+    /// Records a change of the index.
     #[inline]
     pub fn record(&mut self, change: ChangeEvent<'_>) {
         match change {
             ChangeEvent::Removed {
                 stream,
                 tier,
-                group: Group(0),
+                group,
+                namespace,
                 block,
                 ..
-            } if is_candidate(&block) => self.push(stream, tier, MarkerChange::Removed(block)),
+            } if is_candidate(block, namespace.block_size) => {
+                self.push(stream, tier, group, MarkerChange::Removed(block))
+            }
             ChangeEvent::Stored {
                 stream,
                 tier,
-                group: Group(0),
+                group,
+                namespace,
                 blocks,
                 before,
                 ..
             } => {
+                let is_candidate =
+                    |block: &SequenceHash| is_candidate(*block, namespace.block_size);
                 if let Some(last) = blocks.iter().copied().rfind(is_candidate) {
                     let mut nearest = before.iter().rev().take(SEARCHED_BLOCKS).copied();
                     let previous = nearest.find(is_candidate);
-                    self.push(stream, tier, MarkerChange::Stored { last, previous });
+                    let tokens = blocks.len() as u64 * u64::from(namespace.block_size);
+                    self.push(
+                        stream,
+                        tier,
+                        group,
+                        MarkerChange::Stored {
+                            last,
+                            previous,
+                            tokens,
+                        },
+                    );
                 }
             }
             ChangeEvent::Cleared { stream, tier, .. } => self.clear(stream, tier),
@@ -91,59 +112,75 @@ impl AgeChanges {
         self.changes.is_empty() && !self.has_cleared_all && self.cleared.is_empty()
     }
 
-    fn push(&mut self, stream: &StreamId, tier: &Tier, change: MarkerChange) {
+    fn push(&mut self, stream: &StreamId, tier: &Tier, group: Group, change: MarkerChange) {
         self.dp_rank = stream.dp_rank;
-        self.changes.push((tier.clone(), change));
+        self.changes.push((tier.clone(), group, change));
     }
 
     fn clear(&mut self, stream: &StreamId, tier: Option<&Tier>) {
         self.dp_rank = stream.dp_rank;
         self.changes
-            .retain(|(changed, _)| tier.is_some_and(|tier| tier != changed));
+            .retain(|(changed, ..)| tier.is_some_and(|tier| tier != changed));
         self.has_cleared_all |= tier.is_none();
         self.cleared.extend(tier.cloned());
     }
 }
 
-/// The markers and the estimate of one tier of one rank.
+/// The markers and the estimate of one KV-cache group on one tier of one rank.
 #[derive(Debug)]
 struct CacheAge {
     dp_rank: DpRank,
     tier: Tier,
-    /// Blocks, each with the time of its store event, oldest first.
-    markers: Vec<(SequenceHash, u64)>,
-    /// A new conversation gets a marker only this long after the last one. It adapts, so that the
-    /// markers span the whole age.
-    spacing_ms: u64,
-    last_added_ms: u64,
+    group: Group,
+    /// The tokens stored so far. Markers are spaced by this, so that they span the cache at any load.
+    stored_tokens: u64,
+    /// Oldest first.
+    markers: Vec<Marker>,
+    /// The `stored_tokens` from which a new conversation gets a marker.
+    next_marker_at: u64,
+    spacing_tokens: u64,
     estimate: Option<Estimate>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Estimate {
-    /// The latest store of an evicted marker, by the events' clock.
+struct Marker {
+    block: SequenceHash,
+    /// The time of its store event, and the cache's `stored_tokens` then.
     stored_ms: u64,
+    stored_tokens: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Estimate {
+    /// The evicted marker that was stored last.
+    latest: Marker,
     /// The age at the last eviction of a marker, and that time by the node's clock.
     age_ms: u64,
     measured_ms: u64,
 }
 
 impl CacheAge {
-    fn take(&mut self, block: SequenceHash) -> Option<u64> {
+    fn take(&mut self, block: SequenceHash) -> Option<Marker> {
         let position = self
             .markers
             .iter()
-            .position(|(marker, _)| *marker == block)?;
-        Some(self.markers.remove(position).1)
+            .position(|marker| marker.block == block)?;
+        Some(self.markers.remove(position))
+    }
+
+    /// Spaces new markers so that half of the maximum lie between `oldest` and now.
+    fn space_since(&mut self, oldest: Marker) {
+        self.spacing_tokens =
+            (self.stored_tokens - oldest.stored_tokens) / (MAX_MARKERS as u64 / 2);
     }
 
     fn store(&mut self, last: SequenceHash, previous: Option<SequenceHash>, at_ms: u64) {
         let continues = previous.is_some_and(|block| self.take(block).is_some());
         if !continues {
-            if at_ms.abs_diff(self.last_added_ms) < self.spacing_ms {
+            if self.stored_tokens < self.next_marker_at {
                 return;
             }
-            self.last_added_ms = at_ms;
+            self.next_marker_at = self.stored_tokens + self.spacing_tokens;
         }
         if self.markers.len() == MAX_MARKERS {
             let mut is_kept = false;
@@ -151,26 +188,43 @@ impl CacheAge {
                 is_kept = !is_kept;
                 is_kept
             });
-            let span_ms = at_ms.saturating_sub(self.markers[0].1);
-            let age_ms = self.estimate.map_or(span_ms, |estimate| estimate.age_ms);
-            self.spacing_ms = age_ms / (MAX_MARKERS as u64 / 2);
+            self.space_since(
+                self.estimate
+                    .map_or(self.markers[0], |estimate| estimate.latest),
+            );
         }
-        self.markers.push((last, at_ms));
+        self.markers.push(Marker {
+            block: last,
+            stored_ms: at_ms,
+            stored_tokens: self.stored_tokens,
+        });
     }
 
     /// Returns the age if the block is a marker.
     fn evict(&mut self, block: SequenceHash, at_ms: u64, now_ms: u64) -> Option<Duration> {
-        let earlier_ms = self.estimate.map_or(0, |estimate| estimate.stored_ms);
-        let stored_ms = self.take(block)?.max(earlier_ms);
-        let age_ms = at_ms.saturating_sub(stored_ms);
+        let evicted = self.take(block)?;
+        let latest = match self.estimate {
+            Some(Estimate { latest, .. }) if latest.stored_tokens > evicted.stored_tokens => latest,
+            _ => evicted,
+        };
+        let age_ms = at_ms.saturating_sub(latest.stored_ms);
         self.estimate = Some(Estimate {
-            stored_ms,
+            latest,
             age_ms,
             measured_ms: now_ms,
         });
-        self.spacing_ms = age_ms / (MAX_MARKERS as u64 / 2);
+        self.space_since(latest);
         Some(Duration::from_millis(age_ms))
     }
+}
+
+/// Returns the KV-cache group that speaks for a tier: the one that has stored the most tokens. In a
+/// hybrid model, the others keep only some of a prompt's blocks.
+fn main_group<'a>(caches: &'a [CacheAge], dp_rank: DpRank, tier: &Tier) -> Option<&'a CacheAge> {
+    let groups = caches
+        .iter()
+        .filter(|cache| cache.dp_rank == dp_rank && cache.tier == *tier);
+    groups.max_by_key(|cache| cache.stored_tokens)
 }
 
 /// The ages of all caches.
@@ -194,27 +248,42 @@ impl EvictionAges {
             let is_cleared = changes.has_cleared_all || changes.cleared.contains(&cache.tier);
             cache.dp_rank != dp_rank || !is_cleared
         });
-        for (tier, change) in changes.changes {
-            let is_changed = |cache: &CacheAge| cache.dp_rank == dp_rank && cache.tier == tier;
+        for (tier, group, change) in changes.changes {
+            let is_changed = |cache: &CacheAge| {
+                (cache.dp_rank, &cache.tier, cache.group) == (dp_rank, &tier, group)
+            };
             let position = caches.iter().position(is_changed).unwrap_or_else(|| {
                 caches.push(CacheAge {
                     dp_rank,
-                    tier,
+                    tier: tier.clone(),
+                    group,
+                    stored_tokens: 0,
                     markers: Vec::new(),
-                    spacing_ms: 0,
-                    last_added_ms: 0,
+                    next_marker_at: 0,
+                    spacing_tokens: 0,
                     estimate: None,
                 });
                 caches.len() - 1
             });
             let cache = &mut caches[position];
             match (change, at_ms) {
-                (MarkerChange::Stored { last, previous }, Some(at_ms)) => {
+                (
+                    MarkerChange::Stored {
+                        last,
+                        previous,
+                        tokens,
+                    },
+                    Some(at_ms),
+                ) => {
+                    cache.stored_tokens += tokens;
                     cache.store(last, previous, at_ms);
                 }
                 (MarkerChange::Removed(block), Some(at_ms)) => {
-                    if let Some(age) = cache.evict(block, at_ms, now_ms) {
-                        measured(&cache.tier, age);
+                    if let Some(age) = cache.evict(block, at_ms, now_ms)
+                        && main_group(caches, dp_rank, &tier)
+                            .is_some_and(|main| main.group == group)
+                    {
+                        measured(&tier, age);
                     }
                 }
                 (MarkerChange::Removed(block), None) => _ = cache.take(block),
@@ -232,8 +301,7 @@ impl EvictionAges {
     /// nothing, the age grows with the time.
     #[must_use]
     pub fn get(&self, stream: &StreamId, tier: &Tier, now_ms: u64) -> Option<Duration> {
-        let mut caches = self.0.get(&stream.worker)?.iter();
-        let cache = caches.find(|cache| cache.dp_rank == stream.dp_rank && cache.tier == *tier)?;
+        let cache = main_group(self.0.get(&stream.worker)?, stream.dp_rank, tier)?;
         let estimate = cache.estimate?;
         let since_ms = now_ms.saturating_sub(estimate.measured_ms);
         Some(Duration::from_millis(

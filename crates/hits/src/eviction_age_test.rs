@@ -144,6 +144,51 @@ fn estimate_follows_the_load_in_both_directions() {
 }
 
 #[test]
+fn estimate_recovers_from_a_quiet_night_within_two_turnovers() {
+    let mut cache = Cache::new(8_000);
+    cache.converse(3, 1_000, 100);
+    cache.now_ms += 36_000_000;
+    cache.converse(3, 800, 100);
+    cache.assert_close();
+}
+
+#[test]
+fn group_that_stores_the_most_speaks_for_a_hybrid_model() {
+    let mut cache = Cache::new(0);
+    cache.namespace.block_size = 512;
+    let blocks = [1, 3, 5].map(SequenceHash);
+    let (stream, namespace) = (cache.stream.clone(), cache.namespace.clone());
+    let (stream, namespace, tier, batch) = (&stream, &namespace, &Tier::Device, BatchSeq(0));
+    let mut changes = AgeChanges::default();
+    for (group, blocks) in [(Group(0), &blocks[2..]), (Group(1), &blocks[..])] {
+        changes.record(ChangeEvent::Stored {
+            stream,
+            batch,
+            tier,
+            group,
+            namespace,
+            blocks,
+            before: &[],
+        });
+    }
+    cache.apply(changes);
+    for (group, age) in [(Group(0), None), (Group(1), Some(Duration::from_secs(2)))] {
+        cache.now_ms += 1000;
+        let mut changes = AgeChanges::default();
+        changes.record(ChangeEvent::Removed {
+            stream,
+            batch,
+            tier,
+            group,
+            namespace,
+            block: blocks[2],
+        });
+        cache.apply(changes);
+        assert_eq!(cache.estimate(), age);
+    }
+}
+
+#[test]
 fn age_grows_while_idle_and_ends_with_a_clear() {
     let mut cache = Cache::new(2_000);
     cache.converse(1, 300, 100);

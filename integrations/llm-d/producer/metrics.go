@@ -146,6 +146,7 @@ func (p *Producer) PreRequest(ctx context.Context, request *scheduling.Inference
 	}
 	if record := recordOf(request); record != nil {
 		record.chosen = address(profile.FirstEndpoint())
+		record.isPair = profile != decision.ProfileResults[decision.PrimaryProfileName]
 	}
 	tokens := request.Body.TokenizedRequest
 	selected := predictedTokens(attribute(profile.FirstEndpoint(), p.key), tokens)

@@ -35,6 +35,7 @@ type requestRecord struct {
 	best    string
 	// chosen is the engine that computes the prompt: in a P/D pair, the prefill engine.
 	chosen     string
+	isPair     bool
 	firstChunk time.Duration
 }
 
@@ -65,7 +66,9 @@ func (p loggingProducer) ResponseBody(ctx context.Context, request *scheduling.I
 	if record == nil {
 		return
 	}
-	if response.StartOfStream {
+	// llm-d also calls this once for a request that has ended without any response.
+	isComplete := response.TerminationCause == requestcontrol.TerminationCauseNatural
+	if response.StartOfStream && (isComplete || !response.EndOfStream) {
 		record.firstChunk = time.Since(record.began)
 	}
 	if !response.EndOfStream {
@@ -83,9 +86,13 @@ func (p loggingProducer) ResponseBody(ctx context.Context, request *scheduling.I
 		"chosen", record.chosen,
 		"chosen_tokens", chosen.tokens,
 		"chosen_trust", chosen.trust,
-		"first_chunk_ms", record.firstChunk.Milliseconds(),
+		"end", response.TerminationCause,
 	}
-	if details := response.Usage.PromptTokenDetails; details != nil {
+	if record.firstChunk > 0 {
+		fields = append(fields, "first_chunk_ms", record.firstChunk.Milliseconds())
+	}
+	// A decode engine may count all tokens that it has received as cached.
+	if details := response.Usage.PromptTokenDetails; details != nil && !record.isPair {
 		fields = append(fields, "cached_tokens", details.CachedTokens)
 	}
 	// llm-d's logger for a request adds its x-request-id.

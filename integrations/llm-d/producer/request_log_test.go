@@ -47,7 +47,7 @@ func TestARequestHasOneLineWithOnlyTheseFields(t *testing.T) {
 			require.NoError(t, p.PreRequest(ctx, request, decision))
 			p.ResponseBody(ctx, request, &requestcontrol.Response{StartOfStream: true}, nil)
 			usage := requesthandling.Usage{PromptTokenDetails: &requesthandling.PromptTokenDetails{CachedTokens: 304}}
-			p.ResponseBody(ctx, request, &requestcontrol.Response{EndOfStream: true, Usage: usage}, nil)
+			p.ResponseBody(ctx, request, &requestcontrol.Response{EndOfStream: true, Usage: usage, TerminationCause: requestcontrol.TerminationCauseNatural}, nil)
 
 			require.Len(t, lines, 1)
 			var fields map[string]any
@@ -60,8 +60,15 @@ func TestARequestHasOneLineWithOnlyTheseFields(t *testing.T) {
 				"msg": "kvindex request", "model": "llama", "result": "matched", "prompt_tokens": 1000.0,
 				"best": secondRank, "best_tokens": 640.0, "best_trust": "live",
 				"chosen": engine, "chosen_tokens": test.tokens, "chosen_trust": test.trust,
-				"cached_tokens": 304.0,
+				"cached_tokens": 304.0, "end": string(requestcontrol.TerminationCauseNatural),
 			}, fields)
+
+			// A client that leaves before the response has had no first chunk.
+			request = newRequest(1)
+			produce(t, p.Producer, request, engine)
+			p.ResponseBody(ctx, request, &requestcontrol.Response{StartOfStream: true, EndOfStream: true, TerminationCause: requestcontrol.TerminationCauseClientDisconnect}, nil)
+			require.Len(t, lines, 2)
+			assert.NotContains(t, lines[1], "first_chunk_ms")
 		})
 	}
 }

@@ -244,12 +244,13 @@ impl Testbed {
             address: Some(address.into()),
             ..v1::RegisterRequest::default()
         };
+        // Count first, because the router may learn of the engine before the call returns.
+        let count = self.router.fleet().all().len() + 1;
         self.client
             .register(worker)
             .await
             .with_context(|| format!("registering {id}"))?;
-        self.wait_connected(self.router.fleet().all().len() + 1)
-            .await
+        self.wait_connected(count).await
     }
 
     async fn wait_connected(&self, count: usize) -> anyhow::Result<()> {

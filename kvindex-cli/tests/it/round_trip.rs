@@ -262,7 +262,9 @@ in the bars: D device, . not cached
         rest.contains("  0 ├─ c rank 0, pending") && rest.contains("no event received"),
         "{drawn}"
     );
-    assert!(rest.ends_with("  0 ┴ start of the prompt"), "{drawn}");
+    let end = "  0 ┴ start of the prompt\n\n\
+               The node remembers all removals since these engines were registered.";
+    assert!(rest.ends_with(end), "{drawn}");
 }
 
 #[test]

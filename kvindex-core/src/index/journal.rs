@@ -148,13 +148,13 @@ impl Journal {
             groups: VecDeque::new(),
             freed_schemes: VecDeque::new(),
             tiers: tiers.into(),
-            // Both parts fill equally if a group has eight blocks.
+            // Both parts fill equally if a group has four blocks.
             max_blocks: limits
                 .journal_removals
-                .min(limits.journal_bytes / 3 * 2 / size_of::<SequenceHash>()),
+                .min(limits.journal_bytes / 2 / size_of::<SequenceHash>()),
             max_groups: limits
                 .journal_removals
-                .min(limits.journal_bytes / 3 / size_of::<RemovalGroup>()),
+                .min(limits.journal_bytes / 2 / size_of::<RemovalGroup>()),
             discarded_until_ms: None,
         }
     }
@@ -209,7 +209,8 @@ impl Journal {
             self.blocks.pop_front();
         }
         let oldest = &mut self.groups[0];
-        self.discarded_until_ms = Some(oldest.at_ms);
+        // Replayed batches have older times than their neighbours.
+        self.discarded_until_ms = self.discarded_until_ms.max(Some(oldest.at_ms));
         oldest.blocks -= count;
         if oldest.blocks == 0 {
             let tier = (oldest.tier_and_cause >> CAUSE_BITS) as usize;
@@ -329,7 +330,7 @@ mod tests {
     fn journal_keeps_the_newest_removals_that_fit_into_its_memory() {
         const BYTES: usize = 9600;
         // The blocks fill their part first, or the groups.
-        for (per_batch, kept) in [(50, 800), (2, 200), (1, 100)] {
+        for (per_batch, kept) in [(50, 600), (2, 300), (1, 150)] {
             let mut journal = Journal::new(&IndexLimits::default().with_journal_bytes(BYTES));
             for block in 0..5000 {
                 let removal = Removal {

@@ -28,7 +28,7 @@ const MAX_WORKERS: u64 = 65_536;
 /// empty tables) would use most of the memory.
 const MIN_INDEX_BYTES: u64 = 16 << 20;
 
-/// Maximum memory of the journal of removals, which holds 5.6 million blocks. `explain` reads all of
+/// Maximum memory of the journal of removals, which holds 4.2 million blocks. `explain` reads all of
 /// them, and meanwhile holds up one shard's events at a time.
 const MAX_JOURNAL_BYTES: usize = 64 << 20;
 /// The journal takes at most this part of the index's memory cap.

@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use kvindex_core::internal::StreamRef;
 use kvindex_core::{StreamId, Tier, WorkerId, WorkerSpec};
 use kvindex_hits::{AgeChanges, EvictionAges};
 
-use super::{ListedWorker, Node};
+use super::{ListedWorker, Node, TrustState};
 
 /// The tiers that have a histogram. Engines name other tiers freely, so they have none.
 const STANDARD_TIERS: [Tier; 4] = [Tier::Device, Tier::Host, Tier::Disk, Tier::External];
@@ -145,6 +146,7 @@ impl Node {
     pub(super) fn caches(
         &self,
         stream: &StreamId,
+        trust: TrustState,
         capacities: &[(Tier, Option<u64>)],
     ) -> Vec<ListedCache> {
         let mut sizes = self.state.index().internal().tier_sizes(stream);
@@ -163,20 +165,33 @@ impl Node {
                 .iter()
                 .find(|(known, _)| *known == tier)
                 .and_then(|(_, tokens)| *tokens),
-            eviction_age: ages.get(stream, &tier, now_ms),
+            // Without its events, a busy engine would look idle.
+            eviction_age: match trust {
+                TrustState::Suspect => None,
+                _ => ages.get(stream, &tier, now_ms),
+            },
             tier,
         });
         caches.collect()
     }
 
-    /// Returns the ages at eviction of a model's caches, by tier, in ascending order.
+    /// Returns the ages at eviction of a model's caches, by tier, in ascending order. Leaves out
+    /// drained workers.
     pub(crate) fn eviction_ages(&self, tenant: &str, model: &str) -> BTreeMap<Tier, Vec<Duration>> {
         let mut ages = BTreeMap::<Tier, Vec<Duration>>::new();
         for worker in self.workers_of_model(tenant, model) {
+            if worker.drained {
+                continue;
+            }
             let id = worker.definition.spec.id;
             let streams = self.state.index().worker_streams(&id);
-            for (dp_rank, ..) in streams.into_iter().flat_map(|known| known.streams) {
-                for cache in self.caches(&StreamId::new(id.clone(), dp_rank), &[]) {
+            for (dp_rank, stamp, _) in streams.into_iter().flat_map(|known| known.streams) {
+                let health = self.health_lookup().get(StreamRef {
+                    worker: &id,
+                    dp_rank,
+                });
+                let stream = StreamId::new(id.clone(), dp_rank);
+                for cache in self.caches(&stream, health.trust(&stamp).state, &[]) {
                     if let Some(age) = cache.eviction_age {
                         ages.entry(cache.tier).or_default().push(age);
                     }

@@ -483,7 +483,7 @@ impl Node {
                 ];
                 for stream in &mut listed.streams {
                     let id = StreamId::new(worker.id.clone(), stream.dp_rank);
-                    stream.caches = self.caches(&id, &capacities);
+                    stream.caches = self.caches(&id, stream.trust.state, &capacities);
                     stream.placement_problems = self.placement_problems(worker, &id);
                 }
                 listed

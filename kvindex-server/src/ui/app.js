@@ -20,6 +20,9 @@ const POLL_PAUSE_MS = 3_000;
 const POLL_PAUSE_PER_STREAM_MS = 2;
 const POLL_PAUSE_AFTER_ERROR_MS = 10_000;
 
+// The sections that only one call fills, by its title. They turn grey while that call fails.
+const SECTIONS = { "Cache losses": ["losses", "hits"], "Hot prefixes": ["hot"], Scheduler: ["schedule", "pulls"] };
+
 // The value of the choice "all models".
 const ALL_MODELS = "";
 
@@ -71,8 +74,12 @@ async function update() {
     return Math.max(pollPause(), POLL_PAUSE_AFTER_ERROR_MS);
   }
   const problems = failures.filter(({ title }) => title !== undefined).map(problemOf);
-  hasFailed = problems.some(({ level }) => level === "bad");
-  if (!hasFailed) updatedAt = Date.now();
+  const failed = failures.filter(({ error }) => error.status !== 403).map(({ title }) => title);
+  hasFailed = failed.includes("Requests") || failed.includes("Engines");
+  for (const [title, ids] of Object.entries(SECTIONS)) {
+    for (const id of ids) byId(id).classList.toggle("outdated", failed.includes(title));
+  }
+  if (!hasFailed || updatedAt === 0) updatedAt = Date.now();
   draw(readiness, problems);
   const retryAfterMs = Math.max(0, ...errors.map((error) => error.retryAfter)) * 1000;
   return Math.max(pollPause(), retryAfterMs);
