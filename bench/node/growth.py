@@ -286,7 +286,7 @@ def measure(part: Callable[[int], Costs], usual: int) -> Iterator[dict[str, Any]
 
 def main() -> None:
     processes.isolate_network()
-    rows: list[dict[str, object]] = []
+    rows: list[dict[str, Any]] = []
     for part, usual in PARTS.items():
         if not sys.argv[1:] or any(word in part.__name__ for word in sys.argv[1:]):
             rows += measure(part, usual)

@@ -71,7 +71,7 @@ impl AgeChanges {
                 block,
                 ..
             } if is_candidate(block, namespace.block_size) => {
-                self.push(stream, tier, group, MarkerChange::Removed(block))
+                self.push(stream, tier, group, MarkerChange::Removed(block));
             }
             ChangeEvent::Stored {
                 stream,
