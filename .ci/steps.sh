@@ -106,7 +106,9 @@ step_clippy() {
     need "Run: rustup component add clippy" cargo clippy --version
     cargo clippy --workspace --all-targets --locked --keep-going -- -D warnings
     for manifest in testing/fuzz/Cargo.toml proto/codegen/Cargo.toml; do
-        cargo clippy --manifest-path "$manifest" --target-dir target --all-targets --locked --keep-going -- -D warnings
+        # A lint links nothing, so libFuzzer is not compiled if its build script is given a path.
+        CUSTOM_LIBFUZZER_PATH="$PWD/target/libfuzzer.a" \
+            cargo clippy --manifest-path "$manifest" --target-dir target --all-targets --locked --keep-going -- -D warnings
     done
 }
 

@@ -344,7 +344,9 @@ class TestLive:
     def test_only_the_conditional_metrics_are_missing(self, prometheus):
         missing = USED - set(prometheus.get("label/__name__/values"))
         # On a busy machine, the path between two healthy nodes may change its state.
-        assert missing | {"kvindex_degrade_state_transitions_total"} == CONDITIONAL
+        missing.add("kvindex_degrade_state_transitions_total")
+        # The replayed engines evict blocks.
+        assert missing == CONDITIONAL - {"kvindex_cache_eviction_age_seconds"}
 
     @pytest.mark.parametrize("fronts", [["picker"], ["router"], FRONTS], ids="+".join)
     def test_panels_have_data(self, prometheus, fronts):

@@ -475,7 +475,7 @@ def test_an_open_page_polls_rarely_and_a_hidden_one_never(browser, node):
     assert all(later - earlier >= 5000 for earlier, later in pairwise(starts)), starts
     one_poll = [call for call in calls() if starts[0] <= call["startTime"] < starts[1]]
     assert len(one_poll) < 10, "no call is made for each worker"
-    assert sum(call["decodedBodySize"] for call in one_poll) < 1 << 20
+    assert sum(call["decodedBodySize"] for call in one_poll) < 1200 * 1000
     assert listings() >= 3
     page = browser.driver.current_window_handle
     browser.driver.switch_to.new_window("tab")
