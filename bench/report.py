@@ -29,14 +29,18 @@ MARKED_SUMMARY = re.compile(
 )
 
 
-def print_results(conditions, tables):
-    """Prints the results of a script as the crate in output/ does, with one row per line."""
+def format_results(conditions, tables):
+    """Returns results as the crate in output/ prints them, with one row per line."""
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
     body = ",\n".join(
         f"{encode(name)}: [\n" + ",\n".join(map(encode, rows)) + "\n]"
         for name, rows in tables.items()
     )
-    print(f'{{"conditions": {encode(conditions)}, "tables": {{\n{body}\n}}}}')
+    return f'{{"conditions": {encode(conditions)}, "tables": {{\n{body}\n}}}}'
+
+
+def print_results(conditions, tables):
+    print(format_results(conditions, tables))
 
 
 def find_in_benchmarks(pattern):

@@ -31,7 +31,7 @@ class Size:
 
 
 FULL = Size(
-    engines=(64, 1000, 4000),
+    engines=(64, 256, 1000),
     waiting=2000,
     cap_mib=96,
     rounds=6,

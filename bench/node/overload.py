@@ -23,7 +23,6 @@ from bench.node.measured import MODEL, MeasuredNode, kvindex, progress
 from bench.report import print_results
 from rig import KVINDEX, processes
 
-TOKENS = 100_000
 TIMEOUT_S = 0.5
 RETRY_PAUSE_S = 0.1
 BUSY_LOOPS = 7
@@ -102,9 +101,15 @@ class Load:
     #: The rate of new queries, as a multiple of the capacity.
     factor: float
     tries: int
+    tokens: int = 100_000
 
 
-LOADS = Load(HttpCaller, 3, 1), Load(HttpCaller, 2, 3), Load(ClientCaller, 1.3, 1)
+LOADS = (
+    Load(HttpCaller, 3, 1),
+    Load(HttpCaller, 2, 3),
+    Load(HttpCaller, 2, 3, tokens=30_000),
+    Load(ClientCaller, 1.3, 1),
+)
 
 
 async def capacity(call):
@@ -175,7 +180,7 @@ def spread(name, values):
 def measure(load, node_core, caller_core):
     os.sched_setaffinity(0, {node_core})
     node = MeasuredNode(KVINDEX)
-    engine = Engine(PLAIN, 0, Prefixes.EQUAL, tokens=TOKENS)
+    engine = Engine(PLAIN, 0, Prefixes.EQUAL, tokens=load.tokens)
     with node.client:
         node.register(engine.name)
         node.publish(engine.name, 0, engine.payload())
@@ -186,6 +191,7 @@ def measure(load, node_core, caller_core):
     shares, recovery_times = zip(*rounds, strict=True)
     return {
         "caller": load.caller.name,
+        "tokens": load.tokens,
         "load ÷ capacity": load.factor,
         "tries": load.tries,
         **spread("answers ÷ capacity", shares),
@@ -202,7 +208,6 @@ def main():
         with processes.scope("bench-overload"):
             rows.append(measure(load, node_core, caller_core))
     conditions = {
-        "tokens": TOKENS,
         "timeout, s": TIMEOUT_S,
         "pause before a retry, s": RETRY_PAUSE_S,
         "busy loops beside the node": BUSY_LOOPS,

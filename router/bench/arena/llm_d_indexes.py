@@ -1,9 +1,9 @@
 """Compares the indexes of llm-d's picker with kvindex's plugin, for one picker and for four.
 
 cargo build --release -p kvindex-cli
-KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.llm_d_indexes > router/bench/arena/results/llm-d-indexes.json
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.llm_d_indexes
 
-Takes about an hour. Engines and loads are those of `replicas.py`. Each run is added to a file when it ends, so the same
+Takes half an hour a load. Engines and loads are those of `replicas.py`. Each run is added to a file when it ends, so the same
 command resumes after an interruption.
 """
 
@@ -81,14 +81,14 @@ def measure_all(cases, runs):
             print(f"{case}: {replicas.describe(figures)}", file=sys.stderr)
 
 
-def print_summary(runs, cases, seeds):
+def print_summary(runs, cases, loads, seeds):
     def cell(load, phase, pickers, index):
         router = router_name(pickers, index)
         of_router = [runs.get(Case(load, router, seed)) for seed in seeds]
         return Cell(router, [run["phases"][phase.name] for run in of_router])
 
     tables = {f"plugin in {pickers}": [] for pickers in PICKER_COUNTS}
-    for load in LOAD_NAMES:
+    for load in loads:
         for phase in STEADY, RESTARTED:
             situation = f"{load}, {phase.name}"
             tables[situation] = []
@@ -114,6 +114,7 @@ def main():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    parser.add_argument("--loads", nargs="+", choices=LOAD_NAMES, default=LOAD_NAMES)
     add_run_arguments(parser, DEFAULT_SEEDS, "llm-d-indexes-runs.jsonl")
     options = parser.parse_args()
     for tool in tools.VLLM, tools.MODEL_FILES, tools.FASTOKENS:
@@ -129,12 +130,12 @@ def main():
     cases = [
         Case(load, router, seed)
         for seed in options.seeds
-        for load in LOAD_NAMES
+        for load in options.loads
         for router in ROUTERS
     ]
     processes.isolate_network()
     measure_all(runs.due(cases, options.repeat_disturbed), runs)
-    print_summary(runs, cases, options.seeds)
+    print_summary(runs, cases, options.loads, options.seeds)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Compares real routers in front of real vLLM servers. Takes about two hours.
 
 cargo build --release -p kvindex-cli
-KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.ttft > router/bench/arena/results/arena.json
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.ttft
 
 The servers' forward pass is a sleep, except for the load `real model`. All tokenizers are the fast ones.
 
