@@ -13,6 +13,7 @@ import statistics
 import sys
 import time
 from collections import deque
+from pathlib import Path
 
 from bench.node.dynamo import (
     DYNAMO,
@@ -213,11 +214,15 @@ def sample_load(fleet, nodes, dynamo, seconds):
     blocks_before = fleet.changed_blocks()
     batches = fleet.prepare(seconds)
     entries_before = log_entries(nodes[0])
+    written_before = written_bytes(nodes[0])
     cores, took = cores_of([*nodes, dynamo], lambda: fleet.play(batches))
     *node_cores, dynamo_cores = cores
+    blocks = fleet.changed_blocks() - blocks_before
     return {
         "batches/s": len(batches) / took,
-        "blocks/s": (fleet.changed_blocks() - blocks_before) / took,
+        "blocks/s": blocks / took,
+        "received bytes/block": sum(len(payload) for *_, payload in batches) / blocks,
+        "written MB/s": (written_bytes(nodes[0]) - written_before) / took / 1e6,
         "log entries/s": (log_entries(nodes[0]) - entries_before) / took,
         BUSIEST: max(node_cores),
         "cores of Dynamo": dynamo_cores,
@@ -266,6 +271,12 @@ def check_indexed_by(dynamo, fleet):
     until(
         "Dynamo has a new block", lambda: matched_tokens(dynamo, tokens) == BLOCK_SIZE
     )
+
+
+def written_bytes(node):
+    """Returns the bytes that the kernel has written to disks for a node, which are whole pages."""
+    lines = Path(f"/proc/{node.process.pid}/io").read_text().splitlines()
+    return int(dict(line.split(": ") for line in lines)["write_bytes"])
 
 
 def log_entries(node):
