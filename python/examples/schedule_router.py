@@ -1,6 +1,31 @@
 """A small router for chats and completions, in which kvindex chooses the engine.
 
 Usage: python schedule_router.py MODEL HOST:PORT [HOST:PORT...]
+
+If the node has an access file, the client's token needs the rights `read` and `schedule`. The
+router has its own list of engines, so that it can work while kvindex is down.
+
+forwarding.py tokenizes a request and calls `route`. If the engine fails before the client has
+received anything, it calls `route` once more. It tries no third engine, because a request that
+crashes engines would otherwise take down all of them.
+
+`route` ends the reservation in a `with` block, whatever happens in it. This matters most for
+failures: an engine that refuses every request at once looks idle, and would attract more and more
+requests. Only the first ending counts, so the block may call `end`, `cancel` or `fail` itself.
+
+`choose` calls `schedule`, which returns when the request has an engine. If no node answers, the
+reservation has no engine. The router then chooses one and calls `announce`, so that a node that
+was only slow, or that comes back, still counts the request as load. A request without token ids is
+scheduled with `unmatched` and a guess of its length. The scheduler takes the router's word that the
+candidates are up, so a router that checks their health must leave out the unhealthy ones.
+
+`forward` reports the progress. The first token shows that the engine has computed the prompt, and
+can take the next one. The number of generated tokens shows how long answers are. Status 500 and
+above is the engine's failure. Another error is the request's own fault, and must not count against
+the engine.
+
+The example leaves out what a production router needs besides: it checks no credentials and no
+health, passes on all other fields of a body, and does not call prefill and decode engines in pairs.
 """
 
 import random

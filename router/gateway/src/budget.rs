@@ -7,7 +7,33 @@
 //! Unused connections and uploads share the memory that accepted requests leave free. When that
 //! runs out, the unused connections are evicted first, and then the lease with the largest product
 //! of bytes and waiting time. A fast upload has a small product, however many uploads another
-//! client leaves open. See docs/router/decisions/0056-refuse-on-arrival.md.
+//! client leaves open.
+//!
+//! By size alone, thousands of small uploads would displace one ordinary long prompt. By time
+//! alone, one large upload would displace thousands of small requests. An upload's time counts from
+//! its start, so sending a byte now and then does not help. Ending a lease drops its task, which
+//! frees the memory even if the peer reads nothing.
+//!
+//! Simpler rules do not protect the other clients:
+//!
+//! - With first come, first served, a few unfinished uploads get all other requests refused.
+//! - A share for each client needs an identity. Credentials can be invented, and a gateway in front
+//!   has one address for all its clients.
+//! - A reserve for small bodies fills with small uploads.
+//! - A client can stay just above a minimum upload rate, and slow clients would fail even while
+//!   memory is free.
+//!
+//! # Limits
+//!
+//! - Uploads are never paused. If the bodies that arrive together exceed the budget, some get 429.
+//!   While a client keeps the budget full, that can be the slow upload of another client. Only a
+//!   rate limit in front prevents this.
+//! - A body that would not fit an empty budget gets 413, because no retry can succeed. Unless it
+//!   declares its length to the router, it may fill the memory first, and then gets 429.
+//! - A new connection evicts none that is younger than `START_TIME`; the listener pauses instead.
+//!   So a burst gets 429 and no resets, but a flood of silent connections delays other new ones.
+//! - Accepted requests can grow beyond the budget, by copies of their bodies, incomplete events and
+//!   paused streams (`picker/service.rs`). New requests are then refused until they have shrunk.
 
 use futures_util::task::AtomicWaker;
 use kvindex_resilience::{Charge, LoadShedder, Overloaded};

@@ -4,6 +4,13 @@
 //! kinds. So this module lists the inference routes, and all others are refused. It also leaves out
 //! `/invocations` and `/vertex_generate`, which wrap other routes: vLLM checks no key for the
 //! first, and the second nests fields that clients must not set.
+//!
+//! A list of denied routes would be incomplete after an engine's upgrade. The price of the
+//! allowlist is that a new inference route gets 404 until it is listed here.
+//!
+//! The keys of a client's `kv_transfer_params` have an allowlist for the same reason, in
+//! `kvindex-engines`. Other keys are removed instead of refused, because a client that sends back
+//! an engine's `kv_transfer_params` can still be served.
 
 use axum::http::{HeaderMap, Uri, header};
 use kvindex_engines::Api;

@@ -1,4 +1,17 @@
 //! Types that describe an attempt: one request sent to one engine.
+//!
+//! A request is retried only before its first output. The failure decides how often:
+//!
+//! | failure | limit |
+//! | --- | --- |
+//! | the engine did not get the request | 5 attempts in all |
+//! | it refused the request (404, 429, 503) | 3 engines that get it |
+//! | an error, a lost connection, or a hang | one more engine: the request may be the cause |
+//! | it rejected the request (another 4xx, or 501) | one more engine: the first may be the cause |
+//! | the operator's time limit has passed | no retry |
+//!
+//! So a request that crashes engines cannot take down the whole fleet, and a client's invalid
+//! request reaches two engines.
 
 use crate::EngineKey;
 use std::time::Duration;

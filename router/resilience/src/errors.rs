@@ -10,6 +10,25 @@
 //! An engine that rejects every request would look idle, and attract more. So if an engine keeps
 //! rejecting requests that have no retry, and generates no answer, the scheduler counts these
 //! rejections as failures. The engine then gets fewer requests, but is not ejected.
+//!
+//! An error causes a probe, and a failed probe ejects the engine. A refused probe shows that the
+//! engine is alive. After any other result, the engine is ejected if it has had one of these since
+//! its last success:
+//!
+//! - `CONFIRMED_ERRORS` confirmed errors.
+//! - `LONE_ERRORS` lone errors. A peer must recently have served a request, and no peer in service
+//!   may have had an error.
+//!
+//! Ejecting after errors in a row, as Envoy does by default, would let one client eject any engine.
+//! A request that two engines reject leaves no mark on either. One prompt that is too long would
+//! otherwise leave no clean engine, and so take the retries from other requests.
+//!
+//! # Limits
+//!
+//! - Status 404, 429 and 503 eject nothing. The scheduler only avoids an engine for some seconds
+//!   after each such refusal.
+//! - Without retries, two engines that serve probes and fail all real requests protect each other
+//!   from ejection. The scheduler avoids them in the same way.
 
 use crate::EngineKey;
 use kvindex_scheduler::FlowId;

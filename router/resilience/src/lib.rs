@@ -3,10 +3,13 @@
 //! The crate is pure: it has no clock, no I/O and no locks. `now` is always the time since a fixed
 //! start.
 //!
-//! - [`LoadShedder`] decides which requests are accepted. See
-//!   `docs/router/decisions/0056-refuse-on-arrival.md`.
+//! - [`LoadShedder`] decides which requests are accepted.
 //! - [`Breakers`] decides where a request is retried, when it leaves an engine, and when an engine
-//!   is ejected and returns. See `docs/router/decisions/0062-evidence-against-an-engine.md`.
+//!   is ejected and returns.
+//!
+//! An engine is ejected only on evidence against that engine, because the cause of a failure can
+//! also be the request, the client or the whole fleet. The routing benchmark runs these rules
+//! against generated faults.
 
 #![forbid(unsafe_code)]
 

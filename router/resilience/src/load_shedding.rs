@@ -9,6 +9,22 @@
 //!
 //! For example, a batch job sends requests until it holds 240 MiB, and its further requests are
 //! refused. A user with another key has nothing in flight, so that user's request is accepted.
+//!
+//! A request is accepted or refused when its body is complete, before it is parsed. An accepted
+//! request is never ended to free memory, even if it grows. If each new request displaced an older
+//! one, a gateway at twice its capacity would complete none, although the engines had begun all.
+//!
+//! Three alternatives do worse:
+//!
+//! - Reserving a response buffer at acceptance would leave a fraction of the capacity, for memory
+//!   that few requests use.
+//! - With an equal share for each flow, a lone flow's share is everything, so nothing is left when
+//!   the second one comes.
+//! - Ending unread responses destroys work, and behind Envoy the picker cannot tell which client is
+//!   slow.
+//!
+//! Clients without a key are one flow, and keys can be invented. Such a client can take all
+//! capacity, as at a plain load balancer.
 
 use kvindex_scheduler::FlowId;
 use std::collections::BTreeMap;

@@ -6,6 +6,37 @@
 //!
 //! The prefill time is an estimate. Exceeding it is enough to divert new requests, which is
 //! reversible. Waiting requests move to other engines only after [`PREFILL_MARGIN`] times as long.
+//!
+//! There are two deadlines, because ending begun work cannot be undone. With one, a pause that
+//! reaches the engines some seconds apart would destroy begun answers.
+//!
+//! | silent while a peer works, for | effect |
+//! | --- | --- |
+//! | `eject_after` (4 s), and a probe was not served | ejection; requests without tokens leave |
+//! | `abandon_after` (5 minutes), while at most half are silent | the other requests leave |
+//!
+//! The prefill time grows faster than the prompt, because attention makes late tokens slower: 5 s
+//! for 8,000 tokens, and 110 s for 150,000. A constant time for each token would abort long prompts
+//! at slow engines that work.
+//!
+//! Missing metrics eject nothing, because `/metrics` may fail at all engines of a healthy fleet. An
+//! answer that is not streamed shows its progress only in the metrics. If they have no step
+//! counters or answer with an error, it stays. If they do not answer at all, it leaves only if a
+//! probe fails or times out too.
+//!
+//! A refused connection is no evidence against open requests. After SIGTERM, an engine may close
+//! its port and finish its answers, and a process that dies resets their connections. A connection
+//! that times out is evidence, because a host that has vanished resets nothing.
+//!
+//! # Limits
+//!
+//! - A frozen engine is ejected only once it has got a request.
+//! - With one engine, or without usable probes and other traffic, no peer is seen to work. Requests
+//!   then stay at a hung engine, as behind a plain load balancer.
+//! - If the engines begin or end a pause more than `eject_after` apart, those that are silent while
+//!   others work are ejected until they work again.
+//! - An engine that pauses for longer than `abandon_after` while half of the engines work looks
+//!   like one that hangs. If most engines really hang, their begun answers stay.
 
 use crate::{Blame, EngineKey, MetricsView, OpenAttempt, Probe, ResponseForm, Rules};
 use std::time::Duration;

@@ -4,11 +4,37 @@
 //!
 //! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16
 //! are rendered: 155,000 of the 1,050,000 tokens that are sent. Turn 15 is matched by the 40,000
-//! tokens of turn 8. See `docs/router/decisions/0063-render-when-doubled.md`.
+//! tokens of turn 8.
 //!
 //! For a later turn, a known prefix that ends within the first turn, such as a system prompt, is
 //! never enough for routing, because every engine may have it. A plain prompt has no recognisable
 //! system prompt, so its known prefix must cover `LEAST_PERCENT` of it.
+//!
+//! # Why at a doubling
+//!
+//! Rendering a turn costs vLLM's API server as much as serving it, however little of it is new. So
+//! rendering every turn would double that server's CPU time. With a doubling, any 20 or more equal
+//! turns render less than a fifth of their tokens. Short conversations gain less, and each replica
+//! renders for itself. A prefix that the chosen engine lacks is rendered again too, so while
+//! engines evict most conversations, up to every second turn is rendered.
+//!
+//! A turn also waits for its token ids if it might exceed the limit of some engines, or if it
+//! belongs to a branch of which the gateway knows only the trunk. A few wait so that a node that
+//! has started after the engines can recover their prefixes, which needs queries with token ids.
+//!
+//! # Alternatives
+//!
+//! - Passing the ids on in `kv_transfer_params` would let the engine tokenize once. But each turn
+//!   would wait for its rendering, vLLM 0.36 ignores the ids by default, and ids from an engine
+//!   with another template would replace the prompt without a sign.
+//! - With `return_token_ids`, the response would have the ids. But the gateway would have to remove
+//!   them from every response, so a picker would have to see and change response bodies. Not every
+//!   API and engine has that field.
+//! - A long first turn of which only the system prompt is known could skip the wait. That gains
+//!   nothing on average, and groups of equal prompts lose hits, because the scheduler does not see
+//!   that they are equal.
+//! - `vllm-rs render` is a faster render service, but its token ids differ from those of vLLM's
+//!   Python frontend.
 
 /// Length in tokens from which a prompt counts as long: an engine needs 6 ms or more to render it.
 /// A shorter prompt is rendered before it is routed, even if its prefix is known.

@@ -14,7 +14,19 @@
 //! with the fields of `offloading` and of `nixl`, and then one to C with the fields from B's
 //! response. A gets no request.
 //!
-//! See docs/router/decisions/0076-one-module-for-each-connector.md.
+//! vLLM's pairs are called in sequence, although two of its connectors also allow both calls at
+//! once. Each failure then belongs to one engine, and the decode engine reserves no memory while
+//! the prompt is computed. The price is that Mooncake cannot send layers while the prefill engine
+//! computes later ones. SGLang's engines wait for each other, so only a probe is evidence that one
+//! of them hangs.
+//!
+//! A pair that cannot be linked still serves: the decode engine computes the prompt itself, and the
+//! router logs a warning. With a shared store that is the protocol, and the router cannot always
+//! distinguish the two cases.
+//!
+//! The workers' definitions say which connector a pair has. A flag would not do, because one router
+//! serves several models, whose engines may differ. Connectors share no trait, because they have
+//! little in common: one reads a response, one needs two open calls, and two have only headers.
 
 #[cfg(test)]
 mod connectors_test;

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Each data-parallel rank of the prefill engine has its own `remote_engine_id`, which a kvindex
-//! node has read from `GET /query` at `remote_bootstrap_addr`.
+//! node has read from `GET /query` at `remote_bootstrap_addr`. If the router asked for it, every
+//! replica would need its own cache, and would have to notice restarts.
 //!
 //! The prefill engine keeps the blocks only if its answer ends at the length limit. After a stop
 //! token, a decode engine that asks for them fails or waits for minutes. So the prefill request

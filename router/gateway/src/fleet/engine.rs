@@ -3,6 +3,9 @@
 //!
 //! Several workers may share an address, as the pods of a multi-pod engine do. One worker may also
 //! have several addresses, with a port for each data-parallel rank.
+//!
+//! A pod's readiness is part of its worker's definition, because only one node runs discovery, and
+//! every node lists workers. While the API server is unreachable, the last known readiness stays.
 
 use axum::http::HeaderMap;
 use kvindex_client::v1;

@@ -3,6 +3,8 @@
 //! The file consists of [`HEADER`], the XXH3 hash of the rest in 8 little-endian bytes, and a
 //! [`SavedWorkers`] in protobuf. It is replaced by a rename, so a reader sees the old list or the
 //! new one.
+//!
+//! A saved list has no maximum age, like the list of a running router.
 
 use kvindex_client::v1;
 use prost::Message;

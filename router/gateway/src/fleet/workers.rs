@@ -8,6 +8,10 @@
 //! A worker that is missing from an up-to-date list has normally been unregistered. But if the list
 //! comes from another cluster, or from a node restored from a backup, the sender may never have
 //! known the worker. The worker then counts as *lost*, and stays in use while its engine answers.
+//!
+//! So a node that is cut off from its cluster cannot bring back a removed engine. But
+//! `kvindex unregister` cannot remove a lost worker: the operator must stop its engine, or register
+//! it again first.
 
 use kvindex_client::v1;
 use std::cmp::Ordering;

@@ -3,8 +3,26 @@
 //!
 //! A sample of the engines (`sample.rs`) is asked without a credential, at most once a second for
 //! all clients together. Only the engines that refuse that call get a client's credential, and only
-//! that client sees their cards. `cards.rs` merges the answers. See
-//! docs/router/decisions/0059-router-in-place-of-an-engine.md.
+//! that client sees their cards. `cards.rs` merges the answers.
+//!
+//! One engine would know only one model, and asking all would turn one request into thousands of
+//! calls. The index does not keep the cards, because nodes often lack the engines' key, and every
+//! client would then see all cards without one.
+//!
+//! A credential always gets one call, as behind a plain load balancer. Further calls share a limit
+//! for each second. Credentials that the first engine accepts have a limit of their own, so
+//! invented keys do not degrade their lists.
+//!
+//! # Limits
+//!
+//! - A list can be a second old, or two with a credential.
+//! - A model or adapter that no engine of the sample has answered for gets a card with only its
+//!   name, which the index supplies. If the nodes cannot read the engines' names either, such an
+//!   adapter is missing.
+//! - A merged list above `MAX_MERGED_BYTES` loses adapters first.
+//! - If models have different keys, a flood of invented keys can make a valid one get the first
+//!   engine's 401.
+//! - The lists do not count in the memory budget. They have their own limits, below.
 
 mod cards;
 mod sample;

@@ -1,5 +1,5 @@
 //! The endpoint picker, which chooses the engine for each request on behalf of a Kubernetes gateway
-//! (docs/router/production.md).
+//! (docs/router/picker.md).
 //!
 //! `service.rs` receives the gateway's messages, `exchange.rs` decides the replies, and `pick.rs`
 //! picks the endpoint. This file starts and stops the picker.

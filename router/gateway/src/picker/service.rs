@@ -3,6 +3,27 @@
 //! A stream's task stops reading while its output is pending, so HTTP/2 flow control slows the
 //! gateway down for that stream alone. Otherwise a response that arrives faster than the gateway
 //! reads it back would accumulate here.
+//!
+//! A paused stream cannot block its connection, because the connection's window is the sum of the
+//! windows of all streams that it may have. Such a stream needs about 300 KiB, so a gateway that
+//! pauses all its streams can make the picker use 20 times its budget. Envoy does not: it pauses
+//! the engine, and keeps reading from the picker.
+//!
+//! # Responses without bodies
+//!
+//! With `response_body_mode: NONE`, the picker leaves the stream open until the gateway closes it.
+//! vLLM sends the headers of a stream before it computes the prompt. If a request ended at its
+//! headers, the scheduler would take every running request for one of another client, which turns
+//! its queue off, and the headers of a hung engine would count as a success.
+//!
+//! Envoy closes the stream as soon as it has nothing more to send. With
+//! `response_trailer_mode: SEND`, that is when the response is over. A complete response and a
+//! client that leaves close the stream in the same way. For schedulers and breakers, such an answer
+//! is not streamed, and after its headers only a probe is evidence of a hang.
+//!
+//! Envoy's `observability_mode` is no alternative, because Envoy then ignores the pick. A second
+//! filter for the responses would still send each chunk. The shipped configuration sends the
+//! bodies, because error events, first tokens and usage would otherwise go unseen.
 
 use axum::Extension;
 use axum::body::{Body, Bytes};

@@ -1,5 +1,25 @@
 //! Finds the engines that can serve a request: they have its model, accept its length, and are
 //! neither withdrawn (drained, or in a pod that is not ready), asleep nor failing.
+//!
+//! An engine with a small `max_model_len` refuses long prompts at once, so it would look idle and
+//! get most of them. A length therefore narrows the candidates:
+//!
+//! - **A counted length excludes engines.** A small engine is certain to refuse, and its status 400
+//!   would make the client give up. So the request gets 503 while the large engines are withdrawn.
+//! - **An estimated length only prefers engines.** Without token ids, each byte counts as a token.
+//!   That sends some short prompts to the large engines, which costs balance, whereas too low an
+//!   estimate would cost the request.
+//!
+//! A retry at a larger engine after status 400 cannot replace these rules: a picker cannot retry,
+//! and only the error's text shows its cause.
+//!
+//! vLLM's prefill engines are candidates only for a request with one sequence, because
+//! `kv_transfer_params` describes one transfer. With `"prompt": ["a", "b"]`, the decode engine
+//! would load the blocks of `a` for both prompts. Such a request goes to an engine that decodes,
+//! also with `--always-split`, and delays the answers there. One request for each sequence would
+//! make the router merge the responses of every API, which the picker cannot do at all. A group's
+//! proxy still gets the request, because it owns the transfer. `request.rs` has the other requests
+//! that skip the prefill engine.
 
 use kvindex_client::EngineSelection;
 use kvindex_core::EngineKind;

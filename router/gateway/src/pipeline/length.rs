@@ -1,5 +1,21 @@
 //! Bounds the length of a request's longest sequence, which determines the engines that can serve
 //! it.
+//!
+//! Engines of one model may accept different lengths, for example during a rolling update. An
+//! engine's `max_model_len` must hold the prompt and its `max_tokens`. Suppose that two engines
+//! accept 8,192 tokens, and two accept 131,072:
+//!
+//! | request | engines |
+//! |---|---|
+//! | 7,000 tokens, `max_tokens: 500` | all four |
+//! | the next turn, with 9,000 tokens | the large ones, although a small one has the prefix |
+//! | 20 kB of text without token ids | the large ones; if they are unusable, the small ones |
+//! | 200,000 tokens | the large ones, which refuse it with their own error |
+//! | 1 MB of text with `truncate_prompt_tokens: 16` | all four |
+//! | 100 tokens with `truncate_prompt_tokens: 100000` | the large ones |
+//!
+//! An engine that has not reported its limit is taken for one of the smallest, but it also gets the
+//! requests that no other engine accepts.
 
 use kvindex_engines::Truncation;
 

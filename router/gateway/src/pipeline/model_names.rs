@@ -15,6 +15,23 @@
 //! only A lists `sql`    → B accepts `/tokenize` for it: a trial → B lists `sql` → on demand
 //! on demand             → C answers a request with 404          → only the engines that list it
 //! ```
+//!
+//! The evidence is kept for each adapter. A flag would be wrong for a fleet that also has adapters
+//! which an operator has placed. Each replica's trial may load an adapter at one engine that would
+//! not have needed it.
+//!
+//! **A name that still no engine lists** goes only to engines that check names, such as vLLM, or
+//! whose list cannot be read. A fleet with one model may be a fleet of two whose other model is
+//! loading or has left, and SGLang and llama.cpp answer any name with status 200.
+//! `--any-model-name` is for clients that rely on that. In a fleet of several models, an adapter
+//! that no engine has loaded yet gets 404, because its base model is unknown.
+//!
+//! **A name that several models share** is matched in one of them: the one with that name, or else
+//! the one with most engines. The engines of the others get requests by their load.
+//!
+//! The replica refreshes the lists itself. If it asked a node to do so, the next list of workers
+//! could come from another node, which has not read them yet. A flood of unknown names can delay a
+//! new adapter until a node has read it.
 
 use axum::http::StatusCode;
 use futures_util::{StreamExt, stream};

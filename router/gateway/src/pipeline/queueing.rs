@@ -5,6 +5,27 @@
 //! | priority | the objective that a header names | the operator, and the gateway in front |
 //! | flow | the fairness id in a header, or else the credential | the gateway in front |
 //! | order within the flow | the body's `priority` | the client |
+//!
+//! A request enters the queue once, and the node owns its wait. The gateway decides the deadline,
+//! and the action at the deadline, on arrival. The first row that applies counts:
+//!
+//! | request | deadline | action |
+//! | --- | --- | --- |
+//! | a retry, or a prompt that is too long | does not wait | |
+//! | with both `--admission` and `--queue-timeout` | that timeout | refuse |
+//! | without admission, while half of the memory budget is in use | does not wait | |
+//! | a stream without keep-alive comments | `--queue-timeout`, at most 25 s | send |
+//! | below the highest priority, unless `--queue-timeout` is 0 | none | |
+//! | any other | `--queue-timeout`, 30 s by default | send |
+//!
+//! With the action *send*, a request that admission holds waits until it is admitted or its client
+//! leaves. The OpenAI and Anthropic SDKs do not retry an error event, so a default timeout would
+//! end streamed agents. There is only one deadline, so with `--admission` and a timeout, a request
+//! that waits that long for a busy engine is refused too.
+//!
+//! A request is submitted again only if its engines or the node change. That call has the same id
+//! and a higher age, and replaces the waiting request in one step. A cancellation and a new request
+//! would race, so the request could lose its context or its queue position.
 
 use axum::http::HeaderMap;
 use kvindex_client::v1::DeadlineAction;

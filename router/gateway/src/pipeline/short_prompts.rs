@@ -1,5 +1,15 @@
 //! Decides which prompts are routed without token ids, because tokenizing would take longer than a
 //! cache hit could save.
+//!
+//! The default limit of 2 KiB is about 500 tokens of English. An engine that computes 20,000 tokens
+//! a second saves at most 25 ms by a match, and less in practice: a prefix that many prompts share
+//! is soon cached everywhere, and a conversation stays at its engine without token ids too. A limit
+//! of 1 KiB would miss the usual benchmark for short prompts, whose 256 tokens from
+//! `vllm bench serve` can have about 1,700 bytes.
+//!
+//! The limit is a flag, `--short-prompt`. If it followed the engines' measured speed, whether a
+//! prompt is matched would change with the load, and differ between replicas. A short prompt is not
+//! rendered later either, because its next turn is either short too, or rendered anyway.
 
 use kvindex_engines::{PartialPrompt, PromptRequest};
 
@@ -9,7 +19,6 @@ use super::request::ClientRequest;
 use crate::records::{BlindReason, Coverage};
 
 /// Default size below which a prompt is short: about 500 tokens, which a GPU computes in one step.
-/// See decision 0064 for the numbers.
 pub(super) const SHORT_PROMPT_BYTES: usize = 2 << 10;
 /// A chat template adds at most this many tokens to a short text. Some add a whole system prompt.
 const MAX_TEMPLATE_TOKENS: u64 = 1024;

@@ -1,6 +1,23 @@
 //! Decides whether a request's plan may include a *pull*, in which an engine fetches a cached
 //! prefix from another (the *source*). Also decides which component calls the two engines of a
 //! prefill/decode *pair*.
+//!
+//! A request asks for a pull only if the pull would be used, and could be timed. A pull that an
+//! engine ignores looks like a failed one, so any client could put sources into cooldown. The
+//! download of an image by URL would count as the time of the pull. While no node answers there are
+//! no pulls, because a replica does not know the host tiers.
+//!
+//! A picker asks for no pulls while a model's engines differ. A gateway may repeat a request at any
+//! engine, with the same body, and vLLM does not compare weights. Leaving unequal engines out of
+//! the fallbacks is not enough, because only some gateways keep to that list. So behind a picker,
+//! engines hand nothing over during a change of weights, not even among the old ones.
+//!
+//! A pull that fails or is slow does not count against the engine that pulls:
+//!
+//! - While the request waits, the engine is ejected only if it also fails a probe.
+//! - `--answer-timeout` is longer by the time that vLLM waits for a source.
+//! - After a server error, the source gets a cooldown. The router repeats the request once without
+//!   a pull, outside the retry budget. So a request that crashes engines can reach one engine more.
 
 use kvindex_engines::{Api, RequestBody};
 use kvindex_scheduler::Plan;

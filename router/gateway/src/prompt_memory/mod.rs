@@ -9,6 +9,12 @@
 //! A request with media is stored as two prompts: the text before the first media item, and the
 //! whole request. Only keys after a media item point to the second prompt, and these keys hash the
 //! item's bytes. So a request never matches the blocks of an image that it does not contain.
+//!
+//! A match by a known prefix is an estimate. A template may render an earlier turn differently once
+//! another follows, which makes the match too long, and the estimated position moves its end by a
+//! few blocks. Both errors are the same for all engines, so they rarely change the choice.
+//! Rendering only the new messages would not work, because a template is no concatenation, and
+//! tokens can span the cut.
 
 mod media_map;
 #[cfg(test)]

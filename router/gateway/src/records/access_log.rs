@@ -4,7 +4,7 @@
 //! The picker or router creates a [`RequestRecord`] when a request begins, and each step adds to
 //! it. The record is written when its last handle is dropped, so it is written exactly once,
 //! however the request ends. It never contains a prompt or a credential. Paths are logged only for
-//! refused routes, with their values masked. See docs/router/decisions/0061-ends-of-requests.md.
+//! refused routes, with their values masked.
 
 use axum::http::{HeaderMap, Method};
 use kvindex_client::Client;

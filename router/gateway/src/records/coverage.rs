@@ -1,5 +1,5 @@
 //! How much of a request's prompt was looked up in the index, and why.
-//! docs/router/reference/routing-rules.md lists the reasons.
+//! docs/router/reference/log.md lists the reasons.
 
 pub(crate) use kvindex_engines::BlindReason;
 use kvindex_engines::{PartialPrompt, TOO_SHORT};

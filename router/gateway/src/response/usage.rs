@@ -16,6 +16,28 @@
 //!
 //! A stream is a series of such JSON texts. The scanner ignores the framing between them, such as
 //! `data:`.
+//!
+//! # When responses have `cached_tokens`
+//!
+//! The flag is `--enable-prompt-tokens-details` for vLLM, and `--enable-cache-report` for SGLang.
+//! Source: vLLM 0.35 and SGLang 1.0.1.
+//!
+//! | API | field | vLLM | SGLang |
+//! |---|---|---|---|
+//! | chat, completions | `prompt_tokens_details.cached_tokens` | with the flag | with the flag |
+//! | Responses | `input_tokens_details.cached_tokens` | always | always |
+//! | Messages | `cache_read_input_tokens` | with the flag | with the flag, unless it is 0 |
+//! | `/inference/v1/generate` | as in a chat | with the flag | |
+//! | `/generate` | `meta_info.cached_tokens` | | always |
+//!
+//! A streamed chat or completion has a usage only with `"stream_options": {"include_usage": true}`,
+//! which picker and router do not add. In Messages, the prompt's length is the sum of
+//! `input_tokens`, `cache_read_input_tokens` and `cache_creation_input_tokens`.
+//! `fleet/cached_tokens.rs` decides what a missing field means.
+//!
+//! Of a P/D pair, only the prefill engine's response counts, because the decode engine may count
+//! the transferred prompt as cached. The field is ignored for several prompts or choices, because
+//! vLLM reports the hit of only one, which may have found the blocks of another.
 
 use axum::http::StatusCode;
 use kvindex_engines::Needle;

@@ -7,6 +7,9 @@
 //! Every request from a disallowed origin is refused, not only its preflight: a `text/plain` POST
 //! needs no preflight, and would run inference. Desktop applications send origins that no ordinary
 //! web page can have, and are always allowed.
+//!
+//! No other origin is allowed by default, because any page could otherwise use the engines in a
+//! private network.
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};

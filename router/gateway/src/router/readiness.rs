@@ -3,6 +3,9 @@
 //! Clients must not be able to make a router unready, because all replicas would then drop out of
 //! the load balancer together. A full memory budget and engine errors therefore do not affect
 //! readiness.
+//!
+//! A router is unready only while it stops, or has no engine that is awake, reachable and not
+//! drained. No client can cause either.
 
 use axum::Router as Routes;
 use axum::http::StatusCode;

@@ -3,6 +3,20 @@
 //!
 //! The status is already sent by then, so an SSE stream receives an error event. Every incomplete
 //! body is then aborted, so that even a client that ignores such events notices.
+//!
+//! Only whole events are passed on, which delays nothing, because a client acts on no incomplete
+//! event. If the engine dies, the incomplete event is dropped. Ending it with an empty line would
+//! make OpenAI's and Anthropic's clients fail on its JSON, and never read the error. The stream
+//! cannot continue at another engine, because that needs the generated token ids, and the state of
+//! the parsers for tools and reasoning.
+//!
+//! # Limits
+//!
+//! - An event of more than 1 MiB passes in parts, and so does any incomplete event while the memory
+//!   budget is exceeded. If it is cut, the client gets that part before the error event.
+//! - A response that is compressed or not streamed gets no error event. It is only aborted.
+//! - A body that ends in order counts as complete, also without `data: [DONE]`. So a proxy in front
+//!   of an engine can hide the engine's death, for example if it calls the engine with HTTP/1.0.
 
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::response::Response;

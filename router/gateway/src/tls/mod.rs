@@ -1,4 +1,19 @@
 //! The TLS certificate that picker and router serve.
+//!
+//! # Calls to engines
+//!
+//! The `EngineClient` of `kvindex-engines` verifies the engines' certificates. By default it
+//! accepts any, because most engines are known by an IP address and have a self-signed certificate
+//! or none, so no CA would fit.
+//!
+//! `--engine-ca` makes TLS mandatory, whatever scheme is registered. A registration without HTTPS
+//! would otherwise switch the verification off, and a pod that has no worker yet has no scheme at
+//! all. So one router cannot mix verified and plain engines.
+//!
+//! A certificate must contain the called host, or the one name of `--engine-server-name`, with
+//! which one engine can pass as another. Checking only the CA would let every holder of a
+//! certificate of a company's CA pass as an engine. A name in each worker's definition would let a
+//! registration choose what is verified.
 
 mod handshake_log;
 

@@ -1,5 +1,9 @@
 //! The circuit breakers of all engines. They are one object, because an engine's failures are
 //! judged by comparison with its *peers*, the engines that could take its requests.
+//!
+//! A prefill engine is a peer only of prefill engines. Its silence is compared with all engines of
+//! its model, because a request can do without it. At most half of the reachable engines are kept
+//! from first attempts, because the fault may be in the gateway's own network.
 
 mod requests;
 mod watching;

@@ -10,6 +10,17 @@
 //!
 //! A rejection, such as status 400, leaves the engine clean until another engine serves the
 //! request. So one client's mistake does not use up the retries of other requests.
+//!
+//! A budget that ignores the target, like Linkerd's, has only its reserve to tune. A small reserve
+//! drops the requests of a dying engine, and a large one multiplies the load of a full fleet. The
+//! price of this rule is that clients without a key are one flow: if one of them keeps failing
+//! everywhere while an engine dies, the others' retries need tokens.
+//!
+//! A retry never goes to an engine that the request has failed at, or that is ejected. The
+//! exception is an engine that has paused with most others, because it will serve the request when
+//! it resumes. It gets the retry only if no working engine is as promising, since it may hang
+//! instead. Without this exception, one full or failing engine beside paused ones would fail
+//! requests that a plain load balancer serves.
 
 use super::watching::COMPARISON_TIME;
 use super::{Action, Breakers};

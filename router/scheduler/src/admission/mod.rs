@@ -21,6 +21,32 @@
 //! These rules apply only while the cache [pressure] is high and the learned hold time is above
 //! zero, which means that holding gains more than it costs. `scheduler/admission.rs` applies these
 //! rules to requests.
+//!
+//! The hold time is the pause *T* that maximises this sum over the last three minutes. If no *T*
+//! makes it positive, no request is held.
+//!
+//! ```text
+//! 2 × running tokens of an engine × prefill seconds of the turns that came within T
+//!   − tokens × seconds of the contexts that were idle for less than T
+//!   − 0.4 × tokens × seconds of all running requests
+//! ```
+//!
+//! The last term stands for the free tenth of the cache, and for the choice of engines that a held
+//! request loses. Without it, admission loses throughput if few requests have a next turn soon.
+//! With a fixed hold time of a minute, agents that end after 20 s would leave the caches mostly
+//! empty. Pressure is required because an engine near its capacity does more if it evicts a context
+//! now and then than if it keeps capacity free.
+//!
+//! An engine's capacity is the larger of its KV cache and its host tier; in a P/D pair, the prefill
+//! engine counts. Requests without admission are never held, but their contexts count too. A turn
+//! takes one context of its conversation key, and leaves one, so rollouts that share a key count
+//! separately. A match cannot be the sign of an admitted conversation, because an agent that grows
+//! in small steps always has one. Nor can a session header, which most agents do not send.
+//!
+//! A held request is not sent at its deadline, because that would bring the evictions back. It
+//! keeps waiting, or is refused if it has asked for that. It is also refused if the queue's memory
+//! is full. Only a time slice admits it without free capacity. Admission is opt-in, because a new
+//! conversation may wait for minutes.
 
 mod contexts;
 mod hold_time;

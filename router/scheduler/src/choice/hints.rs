@@ -10,6 +10,14 @@
 //! rest counts. If no engine matches the prefix, the cost still assumes `PREFERRED_SHARE` of the
 //! rest at the hinted engine, because the chat template may only have rendered the prefix
 //! differently.
+//!
+//! The estimate holds because an engine last used the prefix and the rest of the turn together, so
+//! it evicts them at about the same time. An eviction of only the rest is not seen. That engine is
+//! still the best one, but its work is underestimated for one turn.
+//!
+//! The caller's previous turn always counts, because only the caller can distinguish a
+//! conversation's branches. The scheduler's own last turn counts too if the caller may have missed
+//! it, as when another replica has sent it.
 
 use kvindex_core::internal::least_match_of_prefix;
 

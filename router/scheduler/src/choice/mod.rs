@@ -4,6 +4,20 @@
 //!
 //! The transfer within a pair costs as much as computing `SPLIT_TOKENS` tokens, plus
 //! `TRANSFER_SHARE` of computing each transferred token.
+//!
+//! A decode engine that lacks at most `SPLIT_TOKENS` of the prompt may serve the request alone,
+//! unless the request has `always_split`. A decode engine without a partner counts as an engine
+//! that does both.
+//!
+//! Two rules keep the best match from winning every choice:
+//!
+//! - **A popular prefix spreads.** If only A has cached the system prompt of all requests, A would
+//!   win until it is overloaded. But B has to compute that prompt only once. So the prefix counts
+//!   as cached everywhere until enough engines have it (`estimate/popularity.rs`).
+//! - **A new engine gets its share.** It has cached nothing, so it would lose most choices until
+//!   the others are full. During a warm-up, its cost is lowered whenever it receives clearly fewer
+//!   requests than the average engine. That first attracts new conversations. A long conversation
+//!   would lose more by moving, so it usually stays.
 
 mod hints;
 mod other_policies;

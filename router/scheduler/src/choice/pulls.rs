@@ -15,6 +15,11 @@
 //! those tokens in 3.5 s. Pulling them takes 0.3 s, so B wins. But both then have the conversation.
 //! If conversations fill 95 % of all host tiers, that copy will evict another one, and costs 0.95⁸
 //! × 3.5 s = 2.3 s. So the request waits for A.
+//!
+//! A request may pull only if its caller accepts pulls, the index has looked up its prompt, and it
+//! has no LoRA adapter. Nothing shows that two engines' adapters of one name are equal. A prefix
+//! shorter than `MIN_PULL_TOKENS` is computed instead. Tokens that only a drained engine has are no
+//! copy, so they are pulled even while the host tiers are full.
 
 use std::cmp::Reverse;
 

@@ -8,6 +8,9 @@
 //! The rough cost ignores prompts in flight and LoRA adapters. A separate table maps adapters and
 //! *anchors* (hashes of a prompt's prefixes at selected lengths) to the engine that received them
 //! last.
+//!
+//! An index of the engines by cost would avoid the scan, but it would need an update whenever one
+//! of the fleet's means changes.
 
 use foldhash::HashMap;
 use std::cmp::Ordering;

@@ -30,7 +30,29 @@
 //! sequences. Loading a LoRA adapter also adds to the cost. A credit lowers it for a new engine,
 //! and for an engine that is already computing the prompt's prefix.
 //!
-//! `docs/router/routing.md` works through an example, and decision 0051 has the measurements.
+//! `docs/router/routing.md` works through an example.
+//!
+//! # Why seconds
+//!
+//! In seconds, a wait for a batch slot, a backlog and a prefill can be added up, and compared with
+//! a limit such as that for shedding. A weighted count of tokens fits only the loads on which its
+//! weights were tuned. It does not know that an engine can be full, gives a small cache as many
+//! conversations as a large one, and takes an engine with short prompts for a slow one.
+//!
+//! Judge a change by the generated scenarios of `router/bench/routing`. Seeds 0 to 999 are for
+//! tuning, and the others for reports. Near a fleet's capacity, small changes flip single
+//! scenarios. Weighting all work higher, so that equal prompts stay together, loses there, because
+//! popular documents are then copied too late.
+//!
+//! Four rules do not improve those scenarios. Each keeps another promise:
+//!
+//! - Without its credit, a new engine can get less than half of its share.
+//! - Unless prompts wait behind a backlog, and sooner while no prompt has been timed, a first flood
+//!   delays another flow (`tests/it/precedence.rs`).
+//! - Without the credit for a prefix in flight, an idle fleet computes two equal prompts twice
+//!   (`tests/it/sharing.rs`).
+//! - If an idle fleet copied popular prefixes, requests would miss although the engine with their
+//!   prefix is idle (the same file).
 
 use super::Estimator;
 use super::speeds::Batch;

@@ -3,6 +3,11 @@
 //!
 //! `cost.rs` has the formula. The other files learn its inputs from the requests that this
 //! scheduler has placed.
+//!
+//! So the operator describes neither model nor GPUs. A scheduler starts with the speeds of a
+//! typical engine, and needs about 20 prompts to tell engines apart. The estimates are kept in
+//! memory, and are learnt again after a restart. Batch slots and other clients are known only for
+//! engines whose metrics can be read.
 
 mod cost;
 mod fit;

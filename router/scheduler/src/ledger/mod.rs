@@ -5,6 +5,17 @@
 //! Callers' reports fill the ledger, and the engines' metrics correct it (`scrapes.rs`). A
 //! prefill's progress is inferred from its blocks appearing in the index. The ledger counts tokens
 //! and sequences; the `estimate` module turns them into seconds.
+//!
+//! | case | correction |
+//! |---|---|
+//! | the metrics show more requests | The surplus counts as the load of other clients. |
+//! | the metrics show fewer | A reservation is discounted within seconds (`scrapes.rs`). |
+//! | the metrics keep lacking announced requests | Further ones are ignored (`announcements.rs`). |
+//! | a prefill makes no progress | It expires, and counts as a failure (`prefills.rs`). |
+//! | a whole rank makes no progress | It gets only an occasional trial request (`stalls.rs`). |
+//!
+//! A prefill expires so that requests do not wait for it forever. A request itself never expires
+//! here: a node ends the reservations of a silent caller when their lease runs out.
 
 mod announcements;
 mod batch_slots;

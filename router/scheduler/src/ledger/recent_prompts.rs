@@ -3,6 +3,10 @@
 //!
 //! If the index cannot see an engine's cache, its prompts stay here, so that requests about the
 //! same document match each other without KV events.
+//!
+//! That is one rule for fleets with no, some or all events. Such a cache may have evicted what the
+//! scheduler expects there, so a longer match from the index still counts. An approximate prefix
+//! tree of all sent prompts, as in SGLang's router, would be a second index with its own eviction.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -9,6 +9,10 @@
 //!   cooldown. If one more source fails at that limit, it replaces the source whose cooldown would
 //!   end first.
 //! - If a puller fails with a third source in a row, the puller gets the cooldown instead.
+//!
+//! Waiting for several failures would delay each of those requests by 8 s, and one failure already
+//! closes vLLM's connection. A client whose requests never hit can keep half of the sources in
+//! cooldown. Requests are then served as without pulls.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

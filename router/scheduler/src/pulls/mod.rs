@@ -15,7 +15,17 @@
 //! - `outcomes.rs` follows each pull to its end, and `cooldowns.rs` keeps failing engines out of
 //!   further pulls.
 //!
-//! `choice/pulls.rs` puts a pull into the cost of a request. Decision 0074 has the reasons.
+//! `choice/pulls.rs` puts a pull into the cost of a request.
+//!
+//! A pull is priced before the choice. Its gain is that a request need not wait behind a long
+//! prefill at the engine that has its prefix. A pull that is added after the choice never moves a
+//! request, so it would miss that gain. Hot prefixes are not copied ahead, and new engines are not
+//! warmed: a pull at the time of need leaves little to gain, and copies take space in the host
+//! tiers.
+//!
+//! The time of a pull is learnt. A configured link speed would not cover the lookup, the source's
+//! steps or the misses, and would go out of date. A model has one price, so a source behind a
+//! slower link raises it a little, and gets a cooldown only if its pulls lose seconds.
 
 mod cooldowns;
 mod host_prefixes;

@@ -11,6 +11,14 @@
 //!
 //! **The size** is the increase of the puller's counter of pulled tokens. If the engine's metrics
 //! have no such counter, the size is derived from the response's `cached_tokens`.
+//!
+//! The counter outranks the caller's report. A node does not pass it on for a decode engine, which
+//! also counts there what its prefill engines send. Nor does it if a scrape covers only some of the
+//! ranks behind one address, because the counter is their sum. For a pair, `cached_tokens` must
+//! come from the prefill engine.
+//!
+//! Only a pull that this scheduler has planned is judged, so a caller cannot choose the source that
+//! gets a cooldown. A planned pull that the caller removes from its reports has an unknown outcome.
 
 use kvindex_core::internal::least_match_of_prefix;
 use std::collections::{BTreeMap, VecDeque};

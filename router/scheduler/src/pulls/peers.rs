@@ -11,6 +11,21 @@
 //!
 //! The *fill* of a mesh's host tiers is its engines' contexts ÷ `CONTEXT_WEIGHT` ÷ the size of
 //! those tiers. An engine whose host tier has no known size counts with the size of its KV cache.
+//!
+//! If the first real pull opened the connection, each pair of engines would miss once, and a
+//! drained engine would lose its first conversation to each peer. A mesh of *n* engines costs *n* ×
+//! (*n* − 1) ÷ 2 requests of one token, and again after a failover. A connection is also opened
+//! again after an engine's restart, a change of its weights or its peer address, and a failed or
+//! slow pull. Until then, requests are served without that pull. A conversation can move only
+//! within its mesh.
+//!
+//! vLLM answers such a request with status 200 whether or not it has reached the peer. So a
+//! firewall between the engines shows only as pulls that fail.
+//!
+//! A *source* is a peer that may be read now. The owner says which peers are sources, and a source
+//! need not be among a request's candidates. Only its host tier can be read, so only a prefix on
+//! that tier counts, from token 0 on. A request that waits in the queue gets its source when it
+//! leaves the queue, so it never names an engine that has restarted in the meantime.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

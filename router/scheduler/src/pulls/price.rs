@@ -13,6 +13,9 @@
 //! lose time is still planned now and then, as a *trial*. Trials may lose 2 % of the time that the
 //! requests need anyway. Until the first sample, one pull at a time is also tried if it would gain
 //! time on a fast link.
+//!
+//! The budget for trials grows with the traffic and not with the clock, so that trials cost a quiet
+//! fleet no larger share than a busy one.
 
 use std::time::Duration;
 

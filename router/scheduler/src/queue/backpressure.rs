@@ -23,6 +23,10 @@
 //! If neither the index nor a first token can show the end of a prefill, it counts as computed
 //! after its expected time. Such prompts can only make an engine full. Their work counts only while
 //! a recent scrape is consistent with that estimate.
+//!
+//! A rival counts while it has waiting requests, and for some seconds after its last request. Short
+//! prompts wait for a batch slot only for a rival's sake. With one flow and one priority, their
+//! order does not matter, and the engine's own queue fills a free slot sooner than this one.
 
 use std::time::Duration;
 

@@ -5,6 +5,15 @@
 //! A request waits either for its best engine, or for [admission](crate::admission). The latter
 //! kind is *held*. Held requests have no engine yet, so they count as no engine's load and are
 //! ordered separately.
+//!
+//! - A client that leaves before the first token still uses up its flow's share. A request that an
+//!   engine fails does not.
+//! - A sheddable request is refused if its expected wait exceeds `SHEDDING_WAIT` at every engine,
+//!   or after that time in the queue, or at its timeout if that is shorter.
+//! - At its deadline, a request passes the queue, or is refused if it has asked for that.
+//! - The age that a caller claims counts toward the deadline, and in the order within the caller's
+//!   own flow. It never counts between flows, where it would let a caller overtake others.
+//! - If the queue's memory is full, a request goes to an engine at once.
 
 mod backpressure;
 mod destinations;

@@ -14,6 +14,8 @@
 //!
 //! A flow is charged for the uncached prompt and the expected answers when a request goes to its
 //! engine. The real length corrects that charge when the request ends.
+//!
+//! This scheme needs no knowledge of the fleet's capacity.
 
 use foldhash::HashMap;
 use std::cmp::Reverse;

@@ -287,7 +287,7 @@ fn short_prompt_of_a_rival_passes_a_flood_at_a_full_engine() {
     }
 }
 
-/// The example of docs/router/routing.md.
+/// The example of docs/router/queue.md.
 #[test]
 fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_all_served() {
     const PROMPTS: usize = 1000;

@@ -11,6 +11,10 @@
 //! Branches share their conversation's key, as do the rollouts of one task. A node cannot
 //! distinguish their turns, so its record of the last turn is ignored once this replica sees a
 //! *fork*: two different requests that continue the same prefix.
+//!
+//! The rendezvous hash has no secret key, so that replicas agree without sharing state. It only
+//! adds to an engine's match, so load can still move a conversation. A client can choose its engine
+//! by trying first messages, as it can by a cached prefix.
 
 use kvindex_engines::{PrefixKey, PromptRequest};
 use kvindex_scheduler::Hint;

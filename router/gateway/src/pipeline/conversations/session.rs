@@ -1,4 +1,12 @@
 //! Reads the id with which a client names its conversation.
+//!
+//! The id is only a part of the conversation's key, beside the credential and the prompt's
+//! beginning. The scheduler takes a key's last turn for cached, and with the id alone it would
+//! believe that of an agent's helpers too. Pinning each id to one engine would send all requests of
+//! an application with a constant id there.
+//!
+//! So a session whose beginning changes, as after a compaction, is a new conversation. Its cache is
+//! of little use then.
 
 use axum::http::HeaderMap;
 use kvindex_engines::RequestBody;

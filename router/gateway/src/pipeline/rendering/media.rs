@@ -4,12 +4,21 @@
 //!
 //! An engine may need half a second to render a new image, so requests never wait for it. Render
 //! calls take CPU time from the engines' own requests, so only a few run concurrently. A request
-//! over this limit is not rendered, and its next turn tries again. See
-//! `docs/router/decisions/0077-images.md`.
+//! over this limit is not rendered, and its next turn tries again.
 //!
 //! A request whose media are all known is rendered again by the same rules as text: in each new
 //! turn while it is short, and later when it has outgrown its known prefix. For these rules, an
 //! image counts as `MEDIA_BYTES` of text.
+//!
+//! Waiting for the hashes would delay the first token of every request with a new image, and most
+//! new images are in no cache. The price is that a replica's first request with an image does not
+//! find it in a cache, and that a new image is processed twice. kvindex cannot compute the hashes
+//! itself, because they depend on vLLM's version, its image library and its flags.
+//!
+//! Only media whose bytes are in the request are rendered, so a match ends at the first URL. The
+//! content may change under the same URL, so the result could not be remembered. A link that works
+//! once would be used up before the request arrives. And through `Tokenize`, a token that only
+//! reads could make engines call any address.
 
 use axum::http::HeaderMap;
 use kvindex_core::EngineKind;

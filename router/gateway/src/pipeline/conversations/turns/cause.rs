@@ -6,6 +6,9 @@
 //! sixth of the previous request's text precedes it, that change explains the loss. Such positions
 //! are estimated from bytes. They only select the cause, with wide margins, and never enter a
 //! count.
+//!
+//! For the same reason, a loss is not split among several causes: the split would turn a count into
+//! an estimate.
 
 use kvindex_client::v1::{self, LossCause, PartEdit};
 use kvindex_engines::{Edit, PartChange, PartKind, RequestPart, Section, changes};

@@ -8,7 +8,24 @@
 //! | its response ends | [`TurnAttempt::end`] returns the loss | `cause.rs` |
 //!
 //! Only hashes, lengths and paths are kept. A replica knows only the turns that it has sent itself.
-//! See docs/router/decisions/0071-naming-what-broke-the-cache.md.
+//!
+//! The gateway finds the cause because only it sees the request's JSON. Comparing token ids would
+//! not do: most turns are not rendered, and an engine does not say at which token a field begins.
+//!
+//! - **No text of a client is kept or shown**, except the product name of `User-Agent`. A path such
+//!   as `tools[6]` consists of a fixed word and a number. It does not lead into a tool, because the
+//!   words there are the client's.
+//! - **A turn is recognised by the messages that it repeats.** Its session id only narrows the
+//!   search, because some clients send none, and others give one id to a task and its sub-tasks.
+//! - **The engine's counts give the loss, and hashes only select its cause.** A change that costs
+//!   nothing is never reported, so the gateway need not know which fields a template prints.
+//! - **A doubtful cause is not named**, because a false one would send an operator to change a
+//!   client or to buy memory for nothing. If the previous turn is uncertain, nothing is counted. If
+//!   only the cause is, the loss is `unexplained`.
+//!
+//! With *n* replicas and random balancing, about one in *n* losses is seen. The scheduling node
+//! could see all, but each `Schedule` call would grow by kilobytes of hashes for a statistic. The
+//! loss travels in the report about the whole request, so that a retried request counts once.
 
 mod cause;
 mod keys;
