@@ -1,4 +1,4 @@
-# Scales the engines of one model by the scheduler's metrics: docs/router/routing.md, "Autoscaling". An example that was
+# Scales the engines of one model by the scheduler's metrics: docs/router/queue.md, "Autoscaling". An example that was
 # not run with KEDA. Change the Deployment, the model, Prometheus' address and the thresholds.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject

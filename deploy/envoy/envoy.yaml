@@ -33,7 +33,7 @@ static_resources:
                       processing_mode:
                         request_body_mode: FULL_DUPLEX_STREAMED
                         request_trailer_mode: SEND
-                        # NONE saves CPU time, and hides tokens and errors of streams from the picker: docs/router/production.md.
+                        # NONE saves CPU time, and hides tokens and errors of streams from the picker: docs/router/picker.md.
                         response_body_mode: FULL_DUPLEX_STREAMED
                         response_trailer_mode: SEND
                       metadata_options:

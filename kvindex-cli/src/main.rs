@@ -52,8 +52,17 @@ use std::process::ExitCode;
 
 use command::{Cli, Command};
 
-/// mimalloc, because the system allocator fragments memory in a process that runs for months. See
-/// docs/decisions/0020-allocator.md.
+/// mimalloc, because glibc's allocator fragments memory in a process that runs for months.
+///
+/// glibc gives each thread an arena, and returns only the memory at an arena's end. Event batches
+/// are allocated by one thread and freed by another, next to allocations that live for days. libzmq
+/// does the same, so on Linux mimalloc also replaces `malloc` and C++'s `new`. The libraries set no
+/// allocator; the program that embeds them does.
+///
+/// This is version 2 without transparent huge pages, because version 3 and huge pages both keep
+/// more memory resident. jemalloc needs `configure` and `make`, whereas mimalloc is one C file.
+/// `MALLOC_ARENA_MAX` would apply only where a deployment sets it, and would make threads wait for
+/// each other.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

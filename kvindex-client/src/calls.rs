@@ -1,5 +1,8 @@
 //! Selects the endpoint of a call, sends retries and hedged calls, and reports each outcome to its
 //! endpoint.
+//!
+//! A routing call is not retried after a timeout, because its deadline has passed. An invalid query
+//! is not retried either, because another node would reject it too.
 
 use std::pin::pin;
 use std::sync::Arc;

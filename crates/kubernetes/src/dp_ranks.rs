@@ -6,6 +6,14 @@
 //! provides the first rank, discovery assumes 0. If that port is closed although the pod is ready,
 //! discovery probes the ports of the deployment's ranks. It accepts a result only if as many
 //! consecutive ports publish as the pod has ranks, and none of them belongs to another engine.
+//!
+//! The first rank is not taken from the worker index of a `LeaderWorkerSet` or the ordinal of a
+//! `StatefulSet`, because many fleets have neither, or number differently. A label cannot state it
+//! either, because all pods of a template have the same labels. The worker's definition keeps the
+//! ranks that were found, so the next leader does not probe again.
+//!
+//! On the host's network, an unselected engine may publish on one of the probed ports. It then
+//! counts as that rank until its events name another one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -3,6 +3,13 @@
 //! A worker id consists of the pod's namespace and name and a digest of pod UID, container,
 //! container start and declared port. A container that restarts in the same pod becomes a different
 //! worker, because its cache is empty.
+//!
+//! A pod becomes a worker when its container runs, ready or not. Waiting for readiness would lose
+//! the engine's first events, and hide the engines that are still loading.
+//!
+//! A pod is an engine by what it runs, which its command line or its server's answer shows. It
+//! needs no event port and no label, because most engines start without KV events, and users would
+//! otherwise have to change other projects' charts.
 
 use std::net::IpAddr;
 

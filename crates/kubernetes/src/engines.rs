@@ -1,6 +1,10 @@
 //! Derives the workers to register from the observed objects, with a reason for every pod that is
 //! not an engine. This is a pure function: given the same objects and the same reports from
 //! engines, every node derives the same workers.
+//!
+//! A pod is selected if the pod selector matches it, or if it belongs to a Service that the service
+//! selector matches. An EndpointSlice names its pods by their UIDs, so a slice that was written
+//! without them selects no pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,6 +8,24 @@
 //!
 //! Steps 2 and 3 are pure functions. [`survey`] lists and evaluates once, for the command line.
 //! [`InferencePool`] follows the pods behind a gateway, for the endpoint picker.
+//!
+//! Two errors must never happen: a match with a block that its engine does not hold, and the loss
+//! of a whole fleet because the API server is unavailable for a minute. These rules prevent them:
+//!
+//! - Nothing is derived from single events. So the next round corrects a change that was missed,
+//!   applied twice or reverted by hand.
+//! - A worker is one start of one container, and not an IP address, because addresses are reused.
+//!   An EndpointSlice shows neither a container's restart nor a pod's labels, so pods are watched
+//!   too.
+//! - No worker is removed because of an incomplete view, however long a watch fails.
+//! - Only the leader of shard 0 watches, and it starts with a new list. A follower's permanent
+//!   watch could be behind, so after an election it would remove workers that the last leader has
+//!   just registered. If every node registered what it sees, their different views would register
+//!   and remove a worker repeatedly.
+//!
+//! A node's readiness does not depend on discovery, because it can serve the registered workers
+//! without it. There is no operator with a custom resource, because that is one more component to
+//! install, and fleets already have labels.
 
 mod addresses;
 mod api;

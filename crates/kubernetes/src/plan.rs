@@ -1,5 +1,11 @@
 //! Computes the changes that make the registered workers match the discovered engines. This is a
 //! pure function; the node applies the changes.
+//!
+//! A selector with a typing error, or a kubeconfig of another cluster, gives a complete but empty
+//! list. So workers stay for one resync interval while new settings find no engine. Keeping them
+//! until an engine is found would keep a fleet that was removed on purpose. The price: if a node
+//! starts to lead just as a fleet is scaled to zero, its workers stay for that interval,
+//! disconnected and so `suspect`.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,8 @@
 //! Recognizes programs that often run in an engine's image but are not engines. They must receive
 //! neither requests nor the engines' API key.
+//!
+//! The list goes by names. An unknown program in an engine's image is asked for its models, with
+//! the key, and becomes no worker.
 
 use super::shell::{self, Variables};
 

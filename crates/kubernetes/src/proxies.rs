@@ -1,6 +1,8 @@
 //! Finds the proxies of InferNex's prefill/decode (P/D) groups. InferNex's decode pods have no
 //! routing sidecar. Instead, each group has a proxy pod, which sends a request to both the prefill
 //! and the decode engine.
+//!
+//! The proxy is a property of the group's workers, so router and picker need no flag for it.
 
 use std::collections::BTreeMap;
 

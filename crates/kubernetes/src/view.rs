@@ -1,5 +1,8 @@
 //! Objects received from the watches, and whether they are complete and current. No worker may be
 //! unregistered because a list is incomplete or a watch fails.
+//!
+//! This replaces `kube::runtime::reflector`, whose store keeps whole objects, and does not show
+//! whether it is complete or its watch is failing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,10 @@
 //! Connects to a host with several addresses, some of which may not respond: Happy Eyeballs (RFC
 //! 8305). IPv6 and IPv4 alternate. A new attempt starts 250 ms after the previous one, or when one
 //! fails. The first connection is used.
+//!
+//! The connector of hyper-util tries the addresses of one family one after the other. That suffices
+//! for a client. A link to a peer needs all addresses tried within its timeout, and an error that
+//! has the result of each, including whether it responded at all.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -9,9 +9,33 @@
 //! - To call a kvindex server, use [`kvindex-client`](https://docs.rs/kvindex-client).
 //!
 //! The crate parses addresses, listens, connects, tracks the state of paths to other nodes, parses
-//! metrics scrapes, reads text files and supervises
-//! background tasks. The default feature `http` adds the HTTP server
-//! and client, with TLS and connection limits, but not the services behind them.
+//! metrics scrapes, reads text files and supervises background tasks. The default feature `http`
+//! adds the HTTP server and client, with TLS and connection limits, but not the services behind
+//! them.
+//!
+//! # When a peer vanishes
+//!
+//! A machine that loses power, or disappears behind a firewall, does not close its connections. So
+//! each lasting connection has its own way to notice that:
+//!
+//! | connection | noticed by | ends after |
+//! |---|---|---|
+//! | to an engine's events, connected or accepted | TCP keepalive | 60 s |
+//! | to a replay socket | the replay's timeout | seconds |
+//! | to an engine, a render service or a pool | the call's timeout | that timeout |
+//! | the same, for a streamed response | TCP keepalive | 60 s of silence |
+//! | node to node | HTTP/2 pings | 4 s |
+//! | a client's, at a node | HTTP/2 pings, or TCP keepalive | 30 to 40 s |
+//! | the Rust or Python client's, to a node | HTTP/2 pings | 15 s |
+//! | a client's, at router or picker | HTTP/2 pings, or TCP keepalive | 60 s; 150 s for HTTP/1 |
+//! | discovery's watch | the watch's timeout | `discovery.resync` and 5 s |
+//!
+//! The peer's kernel answers TCP keepalive, so an idle, slow or paused engine keeps its connection
+//! and its blocks. Pings need the peer's process, but no progress of a call.
+//!
+//! There are two exceptions. Linux sends no probes while data is unacknowledged, so a request that
+//! is sent to an engine just after it has vanished ends only by the call's timeout, the router's
+//! health checks or `net.ipv4.tcp_retries2`. And `kvindex record` has no keepalive.
 
 mod address;
 mod advertise;

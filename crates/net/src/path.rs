@@ -6,6 +6,11 @@
 //! if calls succeed again, because a path that fails every few seconds is worse than none. After
 //! that, one call is let through as a probe. Raft's heartbeats, votes and log entries are always
 //! sent: the cluster depends on them, and the path's state is derived from their results.
+//!
+//! Delaying heartbeats for the hold time would turn a lost second into an election. Forwarded
+//! changes do check the state, so that they fail with a definite error instead of an unknown
+//! result. The state comes from calls and not from the kernel's `TCP_INFO`, which would need unsafe
+//! code or a dependency for one number.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -15,8 +15,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_PROBES: u32 = 3;
 
 /// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats queue behind
-/// these bytes: while eight 1 MiB parts were being sent on a 1 Gbit/s link, the median heartbeat
-/// took 45 ms without this limit and 8 ms with it.
+/// these bytes, so without the limit, large calls would delay them.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
 /// Makes the kernel close a TCP connection one minute after its peer's machine has vanished. The

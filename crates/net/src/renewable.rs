@@ -1,5 +1,7 @@
 //! Credentials from files that may be replaced while the program runs: certificates, tokens and
 //! keys. If the new files are unusable, the previous value stays.
+//!
+//! The files are polled, for the reasons in `file_watcher.rs`.
 
 use parking_lot::Mutex;
 use std::fmt::{self, Display};

@@ -535,6 +535,16 @@ spec:
   # Each links to its entry in docs/operate/runbook.md. testing/e2e/test_monitoring.py tests them.
   # The names of Prometheus jobs must contain kvindex. Those of routers must end in -router, those of pickers in -picker,
   # and those of nodes in neither.
+  #
+  # An alert for each cause would make one fault raise several. A signal that only precedes another alert, or loses
+  # nothing, has no alert of its own:
+  # - Few free file descriptors: KvindexCallsRefused and KvindexMatchesUnreliable fire once they run out.
+  # - Failed replays: KvindexBlocksLost fires once a batch is lost.
+  # - Indexes of different sizes: KvindexAnswersOld or KvindexNodesDiverged.
+  # - Failed proposals: KvindexShardWithoutLeader or KvindexMatchesUnreliable, if retries do not help.
+  # - A slow log: KvindexMatchesUnreliable or KvindexDiskFails, if events wait.
+  # - A decode engine that publishes events loses nothing. A watcher that loses changes learns that from its own stream.
+  # - The log reports a setting that needs a restart, and a caller's false claims. `doctor` reports unindexed engines.
   groups:
     - name: kvindex index
       rules:

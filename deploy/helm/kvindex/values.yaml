@@ -72,7 +72,7 @@ engines:
 # Mooncake stores that engines share, written as [[pools]]: see docs/engines/mooncake-pools.md and examples/infernex.yaml.
 pools: []
 
-# The endpoint picker for a Gateway API gateway: see docs/router/production.md.
+# The endpoint picker for a Gateway API gateway: see docs/router/picker.md.
 picker:
   enabled: false
   replicaCount: 2

@@ -15,7 +15,8 @@
 //
 // The estimate is the match of llm-d's approximate producer, which remembers
 // where this picker has sent prompts. The plugin passes it on wherever kvindex
-// has no answer, or one that may be too short.
+// has no answer, or one that may be too short. It returns no error for a failed
+// query, because llm-d would then skip all later producers, also that of the load.
 //
 // A match is only as good as its token ids. So the plugin also replaces llm-d's
 // parser of OpenAI's APIs (parser.go), and supervises the token-producer (tokens.go).

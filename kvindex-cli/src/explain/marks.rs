@@ -11,6 +11,17 @@
 //!
 //! With the marks removed, the rendered copy must equal the prompt. The marks then give each
 //! field's position in the prompt.
+//!
+//! Changing one field at a time would need a rendering for each field, because templates differ in
+//! the order of the fields. The search runs in the command, so the node only renders and decodes,
+//! and needs no limits for it.
+//!
+//! The command does not guess. If a block spans several fields, it names them all. Roles, types,
+//! keys and ids get no marks, because an engine would refuse them. They count as the chat
+//! template's text, for which the command names the fields before and after it.
+//!
+//! The copy is a few tokens longer for each text, so an engine may refuse it if the prompt nearly
+//! fills the context. The command then says that the field is not available, and why.
 
 use kvindex_engines::fields::{BILLING_LINE, has_message_text, has_prompt};
 use serde::Serialize;

@@ -1,8 +1,8 @@
 //! An in-process transport that carries the router's calls to its embedded node without a socket.
 //!
 //! The calls use the same encoded messages, and pass through the same access checks and handlers as
-//! those of other clients. They run in the caller's task, which saves a quarter of the CPU time for
-//! routing a short request.
+//! those of other clients. They run in the caller's task, which takes less CPU time than the
+//! loopback port or a task in the node's runtime.
 
 use futures_util::FutureExt;
 use kvindex_client::http::{Request, Version};

@@ -1,4 +1,18 @@
 //! `kvindex router`: runs the router.
+//!
+//! With engines as its arguments, the router runs the ordinary node in its own process, so one
+//! command starts everything. A router with only its own list of engines would have no index, no
+//! status page and no `hits`.
+//!
+//! - The router's calls pass the node's ordinary handler (`in_process.rs`). Direct calls to the
+//!   scheduler would be a second path past access checks, limits and encoding, which separate
+//!   processes would not test.
+//! - The end of either part stops the other. The router could go on without its node, but nothing
+//!   would restart that node, so the router would route worse from then on.
+//! - If the node's default port is in use, the node takes a free one. A second router on a machine
+//!   would otherwise need a flag for a part that its user never asked for.
+//! - An engine that answers is registered, even without KV events. Port 5557 is never guessed,
+//!   because with two engines on a machine, one would get the other's blocks.
 
 mod announcer;
 mod embedded;

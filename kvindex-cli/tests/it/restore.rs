@@ -1,4 +1,4 @@
-//! Tests of `kvindex register --file`, with the backup that docs/operate/cluster.md describes.
+//! Tests of `kvindex register --file`, with the backup that docs/operate/recovery.md describes.
 
 use kvindex_testkit::engine::ScriptedEngine;
 use kvindex_testkit_node::{Finished, ServerProcess};

@@ -1,5 +1,18 @@
 //! Chooses the endpoint (node) for each call of a client, and holds the budgets for retries and
 //! hedged calls.
+//!
+//! Every node can answer every query. A Kubernetes Service distributes connections and not calls,
+//! so over HTTP/2 one node would get all queries, and its stall would fail them all. A proxy would
+//! add a hop within a deadline of milliseconds, and xDS a control plane for three addresses.
+//!
+//! The client draws two nodes from the best available class of health, and uses the one that is
+//! expected to answer sooner. Round robin would give a slow node its full share. A node is behind
+//! if its own answers say so, because the cluster's status needs a right that routers should not
+//! have. If all nodes are behind, the answer is used, because routers prefer an old answer to none.
+//!
+//! This is not tower's balancer, nor tonic's `balance_list`. Those own the connections, so a hedged
+//! call could not go to *another* node, nodes could not have classes, and the caller could not see
+//! which node was skipped and why.
 
 mod breaker;
 mod budget;

@@ -4,6 +4,12 @@ gRPC's health checking keeps such nodes out of a channel's round robin. Without 
 all can still answer. So each channel has a plain twin as its fallback. The two share their connections.
 
 gRPC's outlier detection also takes a node out for a while if many of its calls fail, as when it is starved or flooded.
+
+That policy is experimental, so round robin follows it in the list, for a grpcio that lacks it. It also counts the
+caller's own mistakes as failures. A balancer of our own would need a channel for each address, and its own DNS lookups.
+
+gRPC reports that a channel has no fresh node only in an error's text, so a test checks that with the oldest and the
+newest grpcio.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
 //!
 //! Its behaviour follows a real server (1.36). `tests/it/conformance.rs` runs against the server in
 //! `KVINDEX_TEST_KUBECONFIG`, so that both can be compared. The crate does not depend on kvindex.
+//!
+//! Discovery's tests must run without a real API server, and other fakes support no selectors,
+//! watches or expired versions.
 
 mod access;
 mod controllers;

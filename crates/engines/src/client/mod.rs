@@ -1,4 +1,17 @@
 //! Calls to engines: their addresses, and the settings of the HTTP client for them.
+//!
+//! An engine or a name server that hangs must not use up what other tenants need. So a node limits
+//! the open calls to each tenant's engines (`engines/turns.rs` in `kvindex-server`) to a quarter of
+//! its connections for engines. Four tenants whose engines all hang can still use them up, if the
+//! limit of open files is low. A connection that is still being opened is closed when its call
+//! ends.
+//!
+//! The lookup of a host name counts against the limit of its owner (`lookup.rs` in `kvindex-net`)
+//! until the name server answers or the system gives up. All streams and calls with that name share
+//! the lookup, and IP addresses need none.
+//!
+//! By default, an engine's certificate is not verified. Most engines are known by an IP address and
+//! have a self-signed certificate, so no CA would fit.
 
 pub(crate) mod answers;
 pub(crate) mod api_key;

@@ -2,6 +2,10 @@
 //!
 //! A rank still serves requests if kvindex cannot subscribe to its events, so it stays in the
 //! definition, without a stream until a subscription is possible.
+//!
+//! So kvindex can be tried before the engines are restarted with KV events. If an engine does not
+//! report its event ports, the usual port 5557 is not tried: with two engines on a machine, one
+//! would get the other's blocks.
 
 use kvindex_core::{DpRank, EngineKind};
 use std::collections::BTreeSet;

@@ -1,6 +1,9 @@
 //! The engine flags that kvindex recommends, each with its spelling, its benefit, and the symptom
 //! if it is missing. The router's startup output, `kvindex doctor` and the engine command in the
 //! documentation all derive from this table.
+//!
+//! vLLM does not report `--enable-prompt-tokens-details`, so only responses show its absence. A
+//! small completion would detect it, but would use the engine's GPU and change its counters.
 
 use kvindex_core::EngineKind;
 

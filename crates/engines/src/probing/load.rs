@@ -8,6 +8,9 @@
 //! | the ranks 4 and 5, or 0 and 1 | one for each rank |
 //! | only rank 5 | one for rank 5; rank 4 is unknown |
 //! | no ranks, or more than two | one for both together |
+//!
+//! A scrape discounts reservations, so only complete gauges count. A page without the running or
+//! the waiting requests is no reading of 0.
 
 use kvindex_core::internal::EngineScrape;
 use serde::{Deserialize, Serialize};

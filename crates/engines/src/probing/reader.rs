@@ -1,5 +1,20 @@
 //! Reads engines' settings and metrics on a dedicated thread. A response may be very large, and
 //! parsing it must not delay queries or requests.
+//!
+//! A node reads each engine's metrics once a second, until one of three limits applies:
+//!
+//! - Scrapes take at most a tenth of the engine's time (`scrape_cost.rs`). A change of load or of
+//!   sleep then shows only at the next scrape.
+//! - A node starts at most 1,000 scrapes a second for a tenant. More engines are read less often.
+//! - The engines of one tenant get a tenth of this thread's time, and more with each registered
+//!   rank, up to half from 1,600 ranks on (`client/meter.rs`).
+//!
+//! Ranks count even if their engine is down. So two tenants with 1,600 ranks each can keep the
+//! thread busy, and the engines of others are then read more slowly. A tenant's `max_event_streams`
+//! prevents that.
+//!
+//! Picker and router read an engine themselves while its last scrape is older than 3 s, plus the
+//! node's pause for a costly page.
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};

@@ -4,6 +4,9 @@
 //! by URL would be downloaded twice, for rendering and for inference, and may change while the
 //! request's text stays the same. The check accepts only known forms, because an unknown field
 //! might contain a URL.
+//!
+//! Rendering a URL would also use up a link that works once. And through `Tokenize`, a token that
+//! may only read could make engines call any address.
 
 use crate::requests::fields::CACHE_MARKER;
 use crate::requests::json::for_each_field;

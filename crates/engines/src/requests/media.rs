@@ -6,8 +6,10 @@
 //! [`PromptRequest`] ends before the first media item, and any engine can render it. A
 //! [`MediaRequest`] continues up to the first media item that is not embedded.
 //!
-//! Source: `MultiModalFeatures` in vLLM's `entrypoints/scale_out`. See
-//! `docs/router/decisions/0077-images.md`.
+//! kvindex does not compute the hashes itself, because they depend on vLLM's version, its image
+//! library and its flags.
+//!
+//! Source: `MultiModalFeatures` in vLLM's `entrypoints/scale_out`.
 
 use bytes::Bytes;
 use kvindex_core::EngineKind;

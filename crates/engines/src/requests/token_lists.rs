@@ -1,4 +1,4 @@
-//! Reads the lists of token ids in JSON, in about a third of the time that `serde_json` needs.
+//! Reads the lists of token ids in JSON, several times faster than `serde_json`.
 //!
 //! A long prompt's ids are nearly all of its message, and `serde_json` is slow even at skipping
 //! them. So [`parse_message`] reads the lists itself, and gives the parser a short message with a
@@ -12,7 +12,12 @@
 //! The lists then replace their markers in the parsed value. If a marker is missing there, the
 //! message is invalid or has a list in an unexpected place. In that case the original message is
 //! parsed instead, so results and errors are always the same as without this optimization.
-//! docs/decisions/0086-token-ids-in-json.md has the measurements.
+//!
+//! A new message with token ids must name its lists, or it is parsed correctly but slowly.
+//!
+//! `simd-json` and `sonic-rs` are slower than `serde_json` on such lists. Taking a list as a
+//! `RawValue` gains little, because `serde_json` needs nearly as long to skip a list as to read it.
+//! This reader converts eight bytes at once.
 
 use memchr::memmem;
 

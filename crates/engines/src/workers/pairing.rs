@@ -20,6 +20,11 @@
 //!
 //! The relation is not transitive: an engine whose revision is unknown may pair with engines of two
 //! revisions. So it cannot be expressed as a P/D group.
+//!
+//! Pulls have a stricter rule (`pull_key.rs`). A refused pull costs some computing, whereas a
+//! refused pair ends the disaggregation, and with SGLang the service. So without labels, a rollout
+//! that changes only the volume forms mixed pairs while one kind lacks a role. New files on the
+//! same volume are not noticed.
 
 use kvindex_core::EngineKind;
 use kvindex_core::internal::EngineRole;

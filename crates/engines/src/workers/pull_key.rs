@@ -14,6 +14,18 @@
 //! | B | `main` | none | none: a branch can move |
 //! | C | `r1` | `v1` | one key |
 //! | D | `r2` | `v1` | another key: the label does not hide the revision |
+//!
+//! A property that is known for only one of two engines makes their keys differ. The engine's
+//! version and the pod's image are properties, so an upgrade of vLLM hands no cache over. The peer
+//! port is never assumed, because on a shared machine the default port may belong to an engine with
+//! other weights.
+//!
+//! Neither of the simpler tests would do. `system_fingerprint` needs a request that computes, has
+//! only 32 bits, and can be set to any text. Comparing the answers to a probe fails both ways:
+//! equal engines can answer differently, and different ones can agree on a short prompt.
+//!
+//! The label, and the flags that discovery reads for these properties, can go once vLLM reports a
+//! digest of its loaded weights and the address of its peer tier.
 
 use kvindex_core::DpRank;
 use kvindex_net::Host;

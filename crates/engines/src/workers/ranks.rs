@@ -4,6 +4,13 @@
 //! Each rank has its own KV cache, so a router must choose among ranks whether or not they publish
 //! events. A rank without a stream of KV events is *unseen*: a scheduler can infer its cache only
 //! from the requests that it has sent there.
+//!
+//! Most engines start without KV events, and decode engines rarely get them. If ranks existed only
+//! through their streams, such an engine could not be registered, and two ranks behind one address
+//! would count as one cache.
+//!
+//! A rank also has no stream if its endpoint may be another engine's (`shared_endpoints.rs`),
+//! because no match is better than a wrong one.
 
 use kvindex_core::{DpRank, EngineKind};
 use serde::{Deserialize, Serialize};

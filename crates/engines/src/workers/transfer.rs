@@ -6,6 +6,9 @@
 //! source with a value wins: the operator, then the engine, then the command line of its pod. The
 //! operator sets only one property of the identity, the label of the weights. So a label adds to
 //! the other properties, and never hides a difference in them.
+//!
+//! Separate sources keep discovery, the configuration file and the node's poller from overwriting
+//! each other.
 
 use kvindex_core::internal::EngineRole;
 use kvindex_core::{DpRank, EngineKind, WorkerSpec};

@@ -5,6 +5,15 @@
 //! resource version has expired, because events may be missing then. After each `resync` interval,
 //! the watch is resumed from the last version received, so the API server sends only events that
 //! were lost.
+//!
+//! A complete list at each resync would find no further change, and would cost tens of megabytes in
+//! a namespace with thousands of pods. With only a pod selector, the API server sends only the
+//! matching pods. With a service selector it sends all pods of the namespace, because any of them
+//! can be behind a Service.
+//!
+//! A successful list does not end a failure, because an account may have the right to list but not
+//! to watch. The pause before a restart depends on how long the watch has failed, and not on the
+//! number of attempts, so it does not come from a backoff library.
 
 use futures_util::StreamExt;
 use std::collections::BTreeMap;

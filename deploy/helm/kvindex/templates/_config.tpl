@@ -1,5 +1,8 @@
 {{/* The file kvindex.toml: the keys that the chart sets itself, and those of .Values.config. In these templates a key has
-its section in front, such as discovery.resync. */}}
+its section in front, such as discovery.resync.
+
+The values use the binary's own keys, because other names would be a second vocabulary. They go into a file and not into
+variables, because a node reloads many keys while it runs, and static workers exist only in the file. */}}
 
 {{/* Not empty if nodes have a data directory. A member of a cluster gets none without a volume: only then does it leave
 the cluster when it stops, instead of taking its vote with it. */}}

@@ -1,5 +1,6 @@
 {{- /* A Job creates the missing Secrets before each installation and upgrade. So no rendered file has a secret, and
-Helm, which does not own them, neither replaces nor deletes them. */}}
+Helm, which does not own them, neither replaces nor deletes them. With Helm's random functions and `lookup`,
+`helm template` and Argo CD would render new ones each time, and the committed manifests would publish theirs. */}}
 {{- $tokens := include "kvindex.generatesTokens" . }}
 {{- $certificate := include "kvindex.generatesPeerCertificate" . }}
 {{- if or $tokens $certificate }}

@@ -6,6 +6,8 @@
 // gRPC's own round robin is not enough. It keeps a hung node until a keepalive
 // fails, has no node left while the cluster lacks a quorum, and looks up a name
 // again only after a connection has failed, so it misses a restarted pod.
+//
+// The package is internal, because kvindex offers no general Go client.
 package nodes
 
 import (

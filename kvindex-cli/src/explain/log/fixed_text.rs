@@ -11,6 +11,10 @@
 //! and an instruction in nearly all. If too few have it, the same test applies to each way in which
 //! they go on, because two applications may share an instruction.
 //!
+//! A passage of 16 tokens is fixed if four fifths of its application have it behind their prefix.
+//! It must also be frequent: in 16 first turns, or in half of those of a shorter log, but at least
+//! four. The report names the fixed text if it is a tenth of what its application computes.
+//!
 //! Time is O(tokens) after sorting the first turns. The counters take 2 bytes for each token behind
 //! a prefix.
 

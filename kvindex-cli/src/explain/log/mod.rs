@@ -12,6 +12,33 @@
 //! causes.rs      what is to blame for them
 //! report.rs      text and JSON, with what was not read (`coverage.rs`) or stays open (`doubts.rs`)
 //! ```
+//!
+//! # Limits
+//!
+//! - The log is kept in memory. The command reads up to a quarter of the memory that it may use,
+//!   and less if the requests are short. It then reports on that part, and exits with 1.
+//! - A request with more than 4,096 messages and tools is skipped.
+//! - A later turn is recognized if it keeps its previous turn's latest input, a part of that input,
+//!   or three of its answers. Otherwise its repeats have no known cause.
+//! - A client that renews the ids of its tool calls is recognized only while it appends. If it also
+//!   trims its history, its turns are not linked.
+//! - Applications that begin alike count as one. If each has its own fixed text, that is a repeat
+//!   without a known cause. A document counts as fixed text if nearly all requests that begin with
+//!   another document retrieve it.
+//! - Fixed text is looked for only in first turns. So a short reminder that a client moves to each
+//!   new question counts as new text. Requests whose few-shot examples differ count as later turns,
+//!   and give no all-clear.
+//! - For a hybrid model, the reusable share is only an upper bound. The report says so only if a
+//!   node follows an engine of that model.
+//! - Few-shot examples from the same pool as the questions can pass for turns of a conversation.
+//! - The order of a log is taken from its conversations, and not from timestamps. A log that is
+//!   only partly in order is not sorted.
+//! - If one of several files is vLLM's log, lines that are no JSON are ignored in all of them.
+//! - A logger that shortens or redacts texts hides the changes in them, and the command does not
+//!   notice that.
+//! - If the engines of one model have different block sizes, the report uses one of them.
+//! - Words leave out Claude Code's billing line, as vLLM does. SGLang keeps that line, and only its
+//!   own tokens show the loss.
 
 mod body;
 mod causes;

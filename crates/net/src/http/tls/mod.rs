@@ -1,6 +1,16 @@
 //! TLS for all listeners, by rustls. The public and the metrics listener share a server
 //! certificate; only the public one can require client certificates. On peer links both ends need a
 //! certificate. Certificates are reloaded while the node runs.
+//!
+//! The cryptography is ring's. It has no post-quantum key exchange, but the alternative, aws-lc-rs,
+//! would add a large C library to every first build.
+//!
+//! No CA is built in, and the system's roots are not used. With them, any public certificate for a
+//! hijacked name would pass as a node's.
+//!
+//! The accepting end of a peer link checks `tls.peer_name` if that is set, and otherwise only the
+//! CA. It does not compare the certificate with the source address, because pods connect from
+//! addresses that are in no certificate.
 
 mod explain;
 mod files;
