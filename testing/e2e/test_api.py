@@ -1,4 +1,7 @@
-"""The API's definitions: the protocol files against buf's rules and their baseline, and a node against its OpenAPI."""
+"""The API's definitions: the protocol files against buf's rules and their baseline, and a node against its OpenAPI.
+
+Runs buf and Schemathesis.
+"""
 
 import json
 import sys

@@ -1,4 +1,7 @@
-"""The load and the bookkeeping of router/bench/arena/paired.py, without engines. test_bench.py runs it with them."""
+"""The load and the bookkeeping of router/bench/arena/paired.py, without engines. test_bench.py runs it with them.
+
+Checks that the long conversations scale their trace, and that runs resume.
+"""
 
 import gzip
 import json

@@ -1,4 +1,8 @@
-"""The events and pool keys of vllm-ascend's own store connector. The device's events are written here."""
+"""The events and pool keys of vllm-ascend's own store connector. The device's events are written here.
+
+Runs the connector of vllm-ascend 0.18, 0.23 and 0.35, and Mooncake. Its events must misplace no device block after a
+late join, and its pool keys must be found.
+"""
 
 import json
 import random

@@ -1,6 +1,9 @@
 """`kvindex bench` on two vLLM servers that compute a real model, and the arena's paired runs in their smoke mode.
 
 Asserts on tokens, because times depend on the machine.
+
+The model is SmolLM2-135M-Instruct, and the arena also runs HAProxy. In `kvindex bench`, the engines must compute fewer
+tokens with kvindex than with round robin. The fast tokenizer must give the same ids.
 """
 
 import json

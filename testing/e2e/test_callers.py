@@ -1,4 +1,7 @@
-"""Other projects' clients, unchanged, against a node's dialects. docs/use/dialects.md lists them."""
+"""Other projects' clients, unchanged, against a node's dialects. docs/reference/tested.md lists them.
+
+MindIE Motor 3.0's client and policy register engines, and choose the one that has the prompt.
+"""
 
 import json
 import random

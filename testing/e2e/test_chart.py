@@ -1,4 +1,8 @@
-"""The objects that the Helm chart renders."""
+"""The objects that the Helm chart renders.
+
+Runs Helm, with Kubernetes' schemas. Checks the golden files, permissions, bad values and the guide's network policy,
+and that no secret is rendered.
+"""
 
 import functools
 import json

@@ -1,6 +1,12 @@
 """Upgrades from the released chart, which has neither tokens nor TLS, and the generated Secrets, on real Kubernetes.
 
 The tests share one cluster. Each has the guide's namespace to itself.
+
+Checks with Helm and a build of the released commit:
+- Both ways to upgrade, and a rollback, lose no block and fail no request.
+- A pod without a token gets no match, and cannot join.
+- The generated Secrets last.
+- The plain manifests work, and so does an own account for the Job.
 """
 
 import contextlib

@@ -1,4 +1,7 @@
-"""Conversations stay at the engine that has them, also if the routers have not seen all of their turns."""
+"""Conversations stay at the engine that has them, also if the routers have not seen all of their turns.
+
+A new router and node find a conversation's engine. Branches keep theirs behind four replicas.
+"""
 
 import json
 import random

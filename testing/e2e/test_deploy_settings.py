@@ -1,4 +1,7 @@
-"""The settings in deploy/ against the binary: those of the chart, the compose file and the systemd unit."""
+"""The settings in deploy/ against the binary: those of the chart, the compose file and the systemd unit.
+
+Nodes and the router run with these settings.
+"""
 
 import gzip
 import json

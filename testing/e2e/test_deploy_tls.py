@@ -1,4 +1,7 @@
-"""Three nodes with the configuration that the chart renders for TLS on every port, client certificates and tokens."""
+"""Three nodes with the configuration that the chart renders for TLS on every port, client certificates and tokens.
+
+OpenSSL makes the certificates.
+"""
 
 import http.client
 import json

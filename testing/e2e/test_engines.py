@@ -1,6 +1,12 @@
 """kvindex against real vLLM and SGLang servers. The truth is each response's `cached_tokens`.
 
 One file, because its tests share engines that take half a minute to start.
+
+Checks, also behind Envoy:
+- The index's match equals `cached_tokens`, also after restarts and lost events.
+- For each kind of request in rig/requests.py, so do the matches of picker, router and `match --request`.
+- The embedder's example notices a killed engine.
+- The examples of the SDKs and of an own router work.
 """
 
 import functools
@@ -311,7 +317,7 @@ WITH_WINDOW = {
 def test_sglang_with_a_sliding_window_can_reuse_less_than_the_match(
     node, folder, record_property
 ):
-    """SGLang frees a window without an event. docs/reference/limits.md says so, and must change with this test.
+    """SGLang frees a window without an event. docs/reference/inexact-matches.md must change with this test.
 
     The load is small, because SGLang's attention for CPUs crashes once the window's pool is full.
     """

@@ -1,4 +1,7 @@
-"""The picker behind the configuration that Envoy AI Gateway's real controllers generate for the chart's objects."""
+"""The picker behind the configuration that Envoy AI Gateway's real controllers generate for the chart's objects.
+
+The chart's pool and route give hits. The gateway obeys refusals and removed fields, and reports failures.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,7 @@
-"""The age at eviction that a node reports, against the hits of real vLLM servers under steady traffic."""
+"""The age at eviction that a node reports, against the hits of real vLLM servers under steady traffic.
+
+A pause of half the reported age hits, and one of twice that age misses.
+"""
 
 import json
 import random

@@ -1,4 +1,7 @@
-"""The schedulers of vLLM and SGLang judge the matches for fixed seeds of the fuzzer. fuzzer/README.md explains it."""
+"""The schedulers of vLLM and SGLang judge the matches for fixed seeds of the fuzzer. fuzzer/README.md explains it.
+
+Each match equals the engine's own lookup, or has a listed error.
+"""
 
 import pytest
 

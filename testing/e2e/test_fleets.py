@@ -1,4 +1,11 @@
-"""Fleets as people deploy them: real servers without KV events, and the pods of InferNex's chart."""
+"""Fleets as people deploy them: real servers without KV events, and the pods of InferNex's chart.
+
+Checks with vLLM, SGLang, llama.cpp and Envoy:
+- Conversations stay at their engine and their rank.
+- The advised event sockets of a local engine stay on loopback.
+- llama.cpp gets no advice for vLLM, no request for another model, and no ejection for a slow prefill.
+- InferNex's pairs go to its proxy.
+"""
 
 import json
 import re

@@ -1,4 +1,7 @@
-"""Causes real faults at a monitored site. Each raises its alert, `doctor` names it, and the runbook's remedy ends it."""
+"""Causes real faults at a monitored site. Each raises its alert, `doctor` names it, and the runbook's remedy ends it.
+
+The site has a real Prometheus, and a router that only queries.
+"""
 
 import json
 import random

@@ -1,6 +1,8 @@
 """The picker behind a stock Envoy with the configuration that a real istiod generated for the chart.
 
 test_istiod.py records that configuration in istio/generated.json, and checks that it is current.
+
+Requests succeed with the chart's filter, and the log names each cause of status 500. Also checks Istio's retries.
 """
 
 import functools

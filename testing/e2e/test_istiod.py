@@ -1,4 +1,12 @@
-"""The steps of the guide, on a real Kubernetes cluster with the real CRDs and a real istiod."""
+"""The steps of the guide, on a real Kubernetes cluster with the real CRDs and a real istiod.
+
+The CRDs are those of the Gateway API, its Inference Extension and llm-d. Checks with Envoy:
+- The steps of the gateway's guide work, also with the Gateway in another namespace, and for a second model.
+- Restarts fail no request.
+- The commands for status 500 work.
+- The recipe for llm-d works with llm-d's chart, also after a later upgrade of that chart.
+- istio/generated.json is current.
+"""
 
 import contextlib
 import json

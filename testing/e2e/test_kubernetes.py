@@ -1,6 +1,8 @@
 """The chart and the release's image on a real Kubernetes cluster, with requests through Envoy.
 
 The tests share one installation. Each leaves it with three nodes, two pickers and one engine.
+
+No request may fail while index, pickers and engines are replaced.
 """
 
 import contextlib

@@ -1,4 +1,9 @@
-"""An index joins a real engine that already runs, or loses its events. Queries recover the shared system prompt."""
+"""An index joins a real engine that already runs, or loses its events. Queries recover the shared system prompt.
+
+After a late join and after lost batches, a node, each node of three and `FleetIndex` match at least 95 % of the tokens
+that vLLM or SGLang has cached. Further cases are salts and adapters, four clients at once, a discovered pod with its
+own hash seed, the call of SGLang's router, and a long system prompt behind the router.
+"""
 
 import functools
 import json

@@ -1,4 +1,7 @@
-"""Real node processes that stop, restart and freeze beside busy engines. None of it may leave work for an operator."""
+"""Real node processes that stop, restart and freeze beside busy engines. None of it may leave work for an operator.
+
+Clean stops of one, two or all nodes log no error. A node that was frozen trusts no old match, and makes no old change.
+"""
 
 import contextlib
 import http.client

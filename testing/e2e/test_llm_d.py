@@ -1,4 +1,10 @@
-"""llm-d's real picker with kvindex's plugin, behind Envoy and in front of real vLLM servers."""
+"""llm-d's real picker with kvindex's plugin, behind Envoy and in front of real vLLM servers.
+
+Runs Go's checks and tests, and checks:
+- Predictions equal the engine's count for each kind of request.
+- A frozen engine is skipped, and no request fails while nodes hang or are down.
+- Renewed credentials are used, and each mistake is reported.
+"""
 
 import json
 import os

@@ -1,6 +1,8 @@
 """The guide "Use kvindex with llm-d", on a real Kubernetes cluster with llm-d's chart and the release's images.
 
 The tests share one installation.
+
+A rolling restart and upgrades of both charts fail no request.
 """
 
 import contextlib

@@ -1,4 +1,7 @@
-"""A node follows llm-d's real engine simulator, as docs/engines/llm-d-simulator.md describes it."""
+"""A node follows llm-d's real engine simulator, as docs/engines/llm-d-simulator.md describes it.
+
+Matches equal the simulator's `cached_tokens` in both event formats. Also checks its counters, and `doctor`'s advice.
+"""
 
 import json
 import os

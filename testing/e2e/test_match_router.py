@@ -1,4 +1,7 @@
-"""The example router on `Match`: its policy, and its routes while nodes fail."""
+"""The example router on `Match`: its policy, and its routes while nodes fail.
+
+Nodes are killed, hang and are cut off. An engine is drained, and another joins late.
+"""
 
 import json
 import shutil

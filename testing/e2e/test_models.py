@@ -1,4 +1,9 @@
-"""The layouts of real models: the tables of the page "Is my model exact?", and real vLLM servers with two block sizes."""
+"""The layouts of real models: the tables of the page "Is my model exact?", and real vLLM servers with two block sizes.
+
+The tables come from vLLM's engine core and SGLang's scheduler. The servers have the layouts of Gemma 4 and DeepSeek-V4,
+with which router, `hits`, `explain` and prefix recovery are checked. Another test has a layout that kvindex cannot
+follow.
+"""
 
 import json
 import random

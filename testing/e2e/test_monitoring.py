@@ -1,4 +1,7 @@
-"""Alerts, runbook and dashboards. Every expression runs in a Prometheus that scrapes nodes, a picker and a router."""
+"""Alerts, runbook and dashboards. Every expression runs in a Prometheus that scrapes nodes, a picker and a router.
+
+Each alert has its runbook entry, and each panel has data.
+"""
 
 import contextlib
 import json

@@ -1,4 +1,7 @@
-"""The endpoint picker's protocol behind a real Envoy, with faults of engines, index and picker."""
+"""The endpoint picker's protocol behind a real Envoy, with faults of engines, index and picker.
+
+Also checks the shipped Envoy configuration.
+"""
 
 import hashlib
 import http.client

@@ -1,4 +1,7 @@
-"""Pools with a real Mooncake master and real store clients, and InferNex's routing from end to end."""
+"""Pools with a real Mooncake master and real store clients, and InferNex's routing from end to end.
+
+Answers equal a store client's, also after faults.
+"""
 
 import gzip
 import json

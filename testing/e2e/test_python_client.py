@@ -1,4 +1,7 @@
-"""The Python client: its generated modules, its types, and its own tests against real nodes."""
+"""The Python client: its generated modules, its types, and its own tests against real nodes.
+
+Runs mypy, and the oldest and the newest supported grpcio.
+"""
 
 import shutil
 import sys

@@ -1,4 +1,7 @@
-"""Runs the commands of the README and of the router's quickstart word for word, against two real vLLM servers."""
+"""Runs the commands of the README and of the router's quickstart word for word, against two real vLLM servers.
+
+The servers run without and with the engine flags. The tests also record and replay an engine, and restore a backup.
+"""
 
 import fcntl
 import itertools

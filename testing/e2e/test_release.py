@@ -1,4 +1,7 @@
-"""The files of a release start from an empty folder, and the documents' examples work against them."""
+"""The files of a release start from an empty folder, and the documents' examples work against them.
+
+Runs pip, Helm and Go, and hadolint for the Dockerfile.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,7 @@
-"""Rolls a cluster from a real build of the released program to this one, and back once."""
+"""Rolls a cluster from a real build of the released program to this one, and back once.
+
+No block is lost and no query fails, and both programs have equal digests.
+"""
 
 import itertools
 import threading

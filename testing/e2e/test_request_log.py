@@ -1,4 +1,8 @@
-"""`explain --prompts` and `hits` against a real vLLM, and the logs of real programs."""
+"""`explain --prompts` and `hits` against a real vLLM, and the logs of real programs.
+
+`explain --prompts` predicts the engine's reuse, and names a cause in each API. The guide's conversions work on the logs
+of vLLM, SGLang, LiteLLM and nginx.
+"""
 
 import json
 import os

@@ -1,6 +1,19 @@
 """Router and picker in front of four real vLLM servers: long conversations, and engines that cannot serve.
 
 TEST_FULL=1 selects larger sizes and the default deadlines, which need an optimised binary and an idle machine.
+
+Checks these limits, and a run ends with its measurements:
+- At least 99 % of a conversation's later turns hit, by chat and by Messages, with one picker and with two. At full
+  size, a conversation has 150,000 tokens.
+- With one engine of four failing, at most 1 % of the requests fail. They count from 5 s after status 500 or a kill, and
+  from 15 s after the engine's core or all its processes have stopped.
+- While all engines pause for 16 s, none is ejected, and no request fails or moves.
+- The hit rate of `kvindex hits` is within 3 points of the engines' counters, and `hits` names the tools that coding
+  clients change.
+
+Further cases are sleeping and drained engines, and `previous_response_id`. The time that the picker adds is printed and
+never asserted. The small sizes and long deadlines let the test pass on a busy machine. `.ci/nightly routing` runs the
+full sizes.
 """
 
 import http.client

@@ -1,4 +1,7 @@
-"""The scheduler behind real fronts: waiting across replicas, and the loss of the scheduling node under load."""
+"""The scheduler behind real fronts: waiting across replicas, and the loss of the scheduling node under load.
+
+No request fails when that node is killed or frozen. The picker runs behind Envoy.
+"""
 
 import http.client
 import json

@@ -1,6 +1,8 @@
 """The router with a real P/D pair of SGLang. Mooncake moves the KV over TCP.
 
 The weights are random, but equal in all engines, so a pair must answer like one engine alone.
+
+That is checked in each API, for batches, and with the weights on separate volumes.
 """
 
 import json

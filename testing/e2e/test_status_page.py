@@ -1,4 +1,7 @@
-"""The status page in Chromium. With --write, the screenshots replace those in docs/images."""
+"""The status page in Chromium. With --write, the screenshots replace those in docs/images.
+
+Checks content, escaping, layouts, tokens and cost.
+"""
 
 import gzip
 import hashlib

@@ -1,4 +1,8 @@
-"""Stores behind vLLM: its file tier, its Mooncake connector, and LMCache."""
+"""Stores behind vLLM: its file tier, its Mooncake connector, and LMCache.
+
+Checks the truth table's rows for the file tier (private, shared and deleted), for the Mooncake connector, and for
+LMCache's multi-process mode with four clients. Another case is a stream that never removes.
+"""
 
 import json
 import random

@@ -1,4 +1,7 @@
-"""The command line on a pseudo-terminal."""
+"""The command line on a pseudo-terminal.
+
+Text is wrapped at the terminal's width.
+"""
 
 import json
 import os

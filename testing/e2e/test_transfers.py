@@ -2,6 +2,13 @@
 
 An answer of these engines depends on all KV of its prompt. So a transfer is right if the answer equals that of an engine
 that has computed the whole prompt itself.
+
+The tests run NIXL, Mooncake and Envoy. They cover each connector's pair, a P/D rollout, and sources that hang, die or
+have other weights.
+
+One test drains and restarts each of three engines while six conversations go on, and repeats these conversations
+without replacements. No request may fail, all answers must be equal, and the engines may compute at most 1.2 times the
+prompt tokens. A run ends with the counts.
 """
 
 import json

@@ -2,6 +2,9 @@
 
 By the rules of version 3, a worker loses its blocks when it is drained, which the node decides, and when its definition
 changes, which the index decides. The newer program also has one more field in the calls to another node's scheduler.
+
+The upgrade has a rollback, and runs under load. No query fails, no batch is lost, and the digests are equal. A node
+that is too old does not join.
 """
 
 import threading

@@ -1,6 +1,6 @@
 """Judges the answers of a run. Every match must equal the engine's own lookup, unless a row of `LIMITS` allows the error.
 
-docs/reference/limits.md lists the same cases for users.
+docs/reference/inexact-matches.md lists the same cases for users.
 """
 
 import collections

@@ -1,4 +1,22 @@
-"""One request of each kind that clients send to engines."""
+"""One request of each kind that clients send to engines.
+
+test_engines.py sends each kind to SGLang, and to vLLM with and without `--enable-scale-out`. For these, picker and
+router must say `estimated` with the reason:
+- `no_render_route`: Responses and Messages, on SGLang and on vLLM without the flag. `/tokenize` does not read these
+  APIs.
+- `truncated`: `truncate_prompt_tokens`, on vLLM without the flag. `/tokenize` does not truncate.
+- `first_of_batch`: several prompts. Only the first one is matched.
+- `before_media`: text and a new image, on vLLM. The request does not wait for the image's hash.
+- `known_prefix`: a known image, on vLLM. It is matched by the earlier request that had it.
+- `too_short`: less than 2 KiB of text. It is not rendered.
+
+For the first two, `match --request` fails and names the flag. With `--render-service`, the matches of picker and router
+are exact.
+
+With images, `match --request` must equal `cached_tokens` by chat, Messages and Responses: for a new image, the same
+one, another one and a second one, and with a `uuid`, a salt, an adapter or `mm_processor_kwargs`. At picker and router,
+the match of a known image must equal it too.
+"""
 
 import base64
 import random

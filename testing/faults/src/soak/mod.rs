@@ -38,7 +38,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// fleets' blocks.
 const CAP_BYTES: u64 = 16 << 20;
 /// The share of the run that is warm-up. A node's memory grows for about 15 minutes, so runs of less
-/// than 30 minutes may fail without a leak. `README.md` has the curve.
+/// than 30 minutes may fail without a leak.
 const WARM_UP_SHARE: f64 = 0.5;
 
 /// Tells the tasks whether to continue.
