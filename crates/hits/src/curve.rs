@@ -8,6 +8,15 @@
 //!
 //! Time is measured in *turnovers*. In one turnover, a stream stores as many blocks as its cache
 //! holds.
+//!
+//! The curve assumes the current routing, or routing by the longest match if routers report no
+//! choices. It appears once half of the streams have evicted blocks, and underestimates large
+//! caches at first. Queries by engine hashes give no curve. Its accuracy for hybrid models and
+//! offload tiers is unknown.
+//!
+//! Exact reuse distances would need every query of every node, with its route. The blocks stored
+//! since the last use are no good substitute, because hits move blocks too. Simulated caches of
+//! each size would also have to simulate the router.
 
 use serde::{Deserialize, Serialize};
 

@@ -12,6 +12,17 @@
 //! have about the same age. So a cached prefix is handled in *spans*, of which only the last
 //! tracked block is looked up or marked as used. Spans grow with their position, and are the same
 //! for all prompts: a prefix of 6,000 blocks has 152.
+//!
+//! # Limits
+//!
+//! - The history has a fixed size, so more traffic, or more tenants, make the estimates noisier. A
+//!   lowered threshold rises again only after a restart.
+//! - A forgotten block counts as `never_seen` when its prompt returns, and the curve misses that
+//!   reuse. If a clear or a worker's removal dropped the block, its hour counts from its last known
+//!   use.
+//! - With queries by engine hashes, evicted and cleared tokens count as `never_seen`.
+//! - Of a hybrid model, only the first KV-cache group is tracked.
+//! - Blocks that an engine loads from a pool count as computed in the share of recomputed tokens.
 
 use foldhash::HashMap;
 use kvindex_core::command::{Change, StreamEvents};

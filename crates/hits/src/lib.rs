@@ -11,9 +11,18 @@
 //! `eviction_age.rs` estimates how long a cache keeps an unused block.
 //! `self_check/` checks that queries can match, and that engines store and announce their prompts.
 //!
+//! Explaining a miss needs the blocks that engines held in the past day, which are many times more
+//! than the index holds; the journal of `explain` is too short for a large fleet. So blocks are
+//! tracked by hash, which follows the same block on all engines. The matches of a sample are exact,
+//! and only the causes of its misses are estimated from the tracked blocks.
+//!
+//! The engines' counters do not correct the bins, because corrected bins could not show that
+//! traffic bypasses the index. The statistics are outside the replicated state, so a node that
+//! restarts loses its counts, and the history that engines do not replay.
+//!
 //! Every node sees all events, but only its own queries. So the bins of a cluster (its prompt
 //! tokens by cache outcome) are the sum of its nodes' bins. This module reads no clock: `now_ms` is
-//! always the caller's Unix time in milliseconds. Method and limits: docs/reference/hits.md.
+//! always the caller's Unix time in milliseconds. `docs/reference/hits.md` defines the bins.
 
 // Only the server uses these items, and many are explained at their type.
 #![allow(missing_docs)]

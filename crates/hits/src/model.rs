@@ -6,6 +6,9 @@
 //! sample's id. If the answer came too late or got lost, the caller does not know that id, and
 //! reports the request as unmatched. So each request counts once, whether the `Schedule` call or
 //! the report arrives first.
+//!
+//! Withdrawing a late sample by its request id would keep running requests in the bins. But that
+//! message could reach another node, or arrive before the call.
 
 use foldhash::HashMap;
 use kvindex_core::internal::{HeldPrefix, StreamRef, least_match_of_prefix};

@@ -1,6 +1,16 @@
 //! Finds the most frequent prompt prefixes of a model with a fixed number of counters (Space-Saving
 //! algorithm). Counts have a half-life of one minute. Stores lengths and sequence hashes, never
 //! tokens. Has no clock: callers pass the time.
+//!
+//! The counted queries are the samples of the hit statistics, so counts are rough for short
+//! prompts. A query counts at the positions where cached chains branch, and at its longest match. A
+//! counter for every block would need thousands for one long prompt, and lengths that are powers of
+//! two would miss the end of the shared part. Counting in the index would make every query write to
+//! data that all readers share.
+//!
+//! Each tenant's model has its own counters, because a common table would show whose counters it
+//! replaces. Counts are not replicated, because only people read them. An automatic function, such
+//! as prefetching, would need those of the whole cluster.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,6 +7,11 @@
 //! engines counted too few tokens and do not contradict it. [`SourceComparison`] makes that
 //! decision, also for the `Traffic` call.
 //!
+//! Only one figure is shown, because users and scripts would otherwise have to choose, and might
+//! choose differently. kvindex's figure depends on every response being understood, so it normally
+//! only validates the bins. If the engines contradict it, no cause is derived from the bins. The
+//! difference is still named, so traffic that bypasses the router stays visible.
+//!
 //! For example, kvindex has measured a hit rate of 80 % over 1,000 tokens. The *bins* are kvindex's
 //! token counts by cache outcome:
 //!

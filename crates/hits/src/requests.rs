@@ -1,4 +1,15 @@
 //! Groups requests by how much of their prompt a router has looked up in the index.
+//!
+//! The engines' counters include all requests, also those that bypass the router. The bins include
+//! these:
+//!
+//! - A request of a caller of `Schedule` counts once, when its end is reported. That also holds if
+//!   the node answered too late, or if the call was repeated.
+//! - A request that is shed, fails or is cancelled before its first token is in no bin, because its
+//!   match has saved nothing. If the router retries it, the retry counts.
+//! - A `Match` query counts at once, unless it has `skip_hits`. Its router then reports the route,
+//!   but only for a sample. Requests without a query are all reported, because no node could sample
+//!   them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

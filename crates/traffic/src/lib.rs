@@ -12,7 +12,26 @@
 //! | `format.rs` | shares and times as text |
 //!
 //! Nothing here reads a clock, and nothing is estimated: a figure without a measurement is absent,
-//! not 0. See docs/decisions/0073-the-last-minutes.md.
+//! not 0.
+//!
+//! Nodes keep these counts so that the status page needs no Prometheus, and has its plots as soon
+//! as it is opened. The counts are in memory, so a node that restarts forgets its part. `Traffic`
+//! adds up the nodes, and matches their steps by their clocks.
+//!
+//! Gateways report the result of each request, because the scheduler knows only attempts: it never
+//! hears of a refused request, and sees a failure where the client gets the answer of a retry.
+//! Nodes cannot scrape the gateways instead, because they do not know them, and may be unable to
+//! reach them. A request counts when it ends, so the TTFT of a long answer appears late.
+//!
+//! - **Hit rate** comes from the engines' counters, or else from the responses (`sources.rs`). One
+//!   window has one source, so that a plot compares like with like.
+//! - **TTFT** runs from a request's arrival at the gateway, and only streamed responses have one.
+//!   The engines' own histograms would omit the time in the gateway and in kvindex's queue, and so
+//!   would flatter the scheduler.
+//! - **Errors** are the requests whose client got an error, including those that the request has
+//!   caused (`invalid`). A successful retry is no error, and neither is a client that leaves early
+//!   (`cancelled`).
+//! - **Waiting requests** are those in kvindex's queue plus those in the engines' own queues.
 
 mod engine;
 mod format;

@@ -2,6 +2,12 @@
 //!
 //! The more of a resource an account holds, the more must be free before it can acquire more. So no
 //! account can exhaust a resource, and light users are still served while heavy users are refused.
+//!
+//! An account may hold half of the memory that the others leave, but nine tenths of the open calls,
+//! because a smaller share would block the clients behind a common proxy. The rule needs no
+//! configuration for each tenant, and cancels no call for another. Its limit is that a few accounts
+//! whose clients do not read their answers can together hold nearly all open calls, until their
+//! time limit ends.
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -28,8 +34,7 @@ const MAX_WAITING_TOKENIZE_CALLS: usize = 256;
 
 /// Amount of work, expressed as bytes to hash, above which a call is *long* and moves off the async
 /// runtime's threads. The threshold is high because the move wakes another thread, which can take
-/// as long as the work itself: for a prompt of 100,000 tokens, hashed in 60 µs, the move accounted
-/// for a third of the p99 latency.
+/// as long as the work itself.
 pub(crate) const LONG_WORK: usize = 1 << 20;
 
 /// A group of callers that receives one share of the node's capacity.

@@ -1,6 +1,9 @@
 //! Hosts that a tenant's callers may register as engines. kvindex connects to registered endpoints
 //! and shows the tenant the events it receives, so without this check a tenant could register
 //! another tenant's engine.
+//!
+//! A tenant without a list may register no host. The opposite default would be insecure for every
+//! operator who does not know about the list.
 
 use std::net::IpAddr;
 

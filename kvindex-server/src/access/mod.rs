@@ -4,6 +4,31 @@
 //! With an access file, callers are identified by their token, which has a name, rights, tenants
 //! and limits. Without one, callers on this machine may make every call, and other machines get
 //! only probes and metrics unless a setting opens more.
+//!
+//! A token is 256 random bits, so the file stores its plain SHA-256 digest: neither a salt nor a
+//! slow hash would add security. JWT or OIDC would put a large library before every call, and would
+//! need clocks, and keys to download and rotate. A proxy can do that, and pass on a token. Client
+//! certificates would still need a table of tenants and rates, and TLS often ends at a proxy. The
+//! operator distributes the file to every node; it is not replicated.
+//!
+//! Rights do not include each other, so that a router's token cannot register workers by accident.
+//! The exception is `admin`, which includes `schedule`: a token that may remove an engine gains
+//! nothing by that right.
+//!
+//! Tenants must not detect each other, so a tenant gets the same answers whether or not another one
+//! exists. That requires these rules:
+//!
+//! - A caller that is bound to tenants may register only worker ids that begin with its tenant.
+//!   Otherwise the error about a used id would show that the id exists. Separate ids for each
+//!   tenant would change every format, log entry and answer.
+//! - Each watched tenant has its own queue of changes (`node/feed.rs`).
+//! - A call about another tenant's worker waits for the same barrier as one about an unknown
+//!   worker.
+//! - Only a caller with rights for all tenants may register ports or paths of the node's machine.
+//!
+//! The guard (`api/guard.rs`) applies these checks before a body is read. It still reads the body
+//! of a refused HTTP/2 call, because an earlier answer resets the stream, and after 1,024 resets
+//! hyper closes the connection with all its calls.
 
 mod caller;
 mod capacity;

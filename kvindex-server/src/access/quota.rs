@@ -1,4 +1,6 @@
 //! Rate limits for queries, each with a sustained rate and a burst size.
+//!
+//! Each node counts by itself, because a shared count would add a round trip before each query.
 
 use governor::DefaultDirectRateLimiter;
 use governor::clock::{Clock, DefaultClock};

@@ -1,6 +1,10 @@
 //! Wrappers that count request bodies and unread answers toward their caller's share of the node's
 //! capacity, and limit the time for receiving a request. They bound the memory that slow clients
 //! can occupy, and for how long.
+//!
+//! The limits of `tower-http` do not suffice. Its size limit applies to each body, not to all
+//! bodies together. Its timeout restarts with each frame, so slow clients could occupy memory
+//! without end.
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;

@@ -57,7 +57,8 @@ impl Api {
 
     /// Like [`find`](Self::find), and samples the query's engine hashes for prefix recovery. The
     /// caller can thereby add invented blocks to its tenant's index, so only SGLang's dialect,
-    /// whose router has nothing but hashes, may use this (decision 0085).
+    /// whose router has nothing but hashes, may use this. Such blocks get no position, so they
+    /// never lengthen a match by tokens.
     ///
     /// The query's block size is replaced by the engines', if that is known.
     pub(crate) async fn find_and_sample_hashes(

@@ -1,5 +1,14 @@
 //! Limits on repeated fields and on the decoded size of messages. They are checked before decoding,
 //! because an empty element takes two bytes on the wire but hundreds in memory.
+//!
+//! A limit on bytes alone does not suffice: `limits.max_body` must allow a prompt of a million
+//! tokens, and a body of that size with only empty elements would take hundreds of megabytes.
+//! Neither `prost` nor `tower-http` counts elements before decoding.
+//!
+//! `wire_scanner.rs` checks gRPC messages. A JSON body is limited by its brackets and quotes, and
+//! each bracket counts as the largest possible element. That is an upper bound, so a batch of
+//! events with very many extra keys reaches the limit earlier in JSON than over gRPC. A limit on
+//! each list in the JSON reader would be exact, but many small lists would still add up.
 
 use kvindex_core::limits::{MAX_BLOCKS_PER_EVENT, MAX_DP_RANKS};
 use kvindex_proto::v1;

@@ -1,4 +1,17 @@
 //! The public API: gRPC and HTTP/JSON on one port. Both use the same implementation of each call.
+//!
+//! The `.proto` files are the only definition of the messages: `proto/codegen` derives their JSON
+//! form and their OpenAPI schemas. Hand-written JSON types would diverge, and would need input
+//! checks of their own. The JSON form differs from protobuf's canonical mapping in two ways:
+//!
+//! - An unknown field in a request is an error. Otherwise a misspelt filter would be ignored
+//!   silently.
+//! - A `fixed64`, which is a hash or a random id, is a string of 16 hexadecimal digits, because
+//!   JavaScript and jq round numbers above 2^53. Counts stay numbers.
+//!
+//! `pbjson` implements the canonical mapping, but it makes every 64-bit integer a string, which
+//! hand-written clients often get wrong, and it generates no OpenAPI. `grpc-gateway` would add a
+//! proxy, or a set of annotations, for a few routes.
 
 mod arrived;
 mod body;

@@ -7,6 +7,19 @@
 //! | a `state` and a `request_id` | the model's scheduler | `schedule` |
 //! | a `state`, and a `sample_id` or `unmatched` | the hit statistics | `read` or `schedule` |
 //! | a `result` | this node's counts for `Traffic` | `schedule` |
+//!
+//! A `state` says how far an engine is with one attempt, and may be repeated at any node. A
+//! `result` says what the request's client has got. So a request with a retry has two reservations
+//! with their states, and one result.
+//!
+//! Results count at most once. Each node counts those that it receives, so that the status page
+//! works while no shard has a leader. A client that tries a second node therefore leaves the
+//! results out, and counts them as lost. Counting them exactly once would need the log, or one node
+//! for all counts, and only displays depend on them.
+//!
+//! Each report carries its whole reservation, so a renewal and an announcement after a failover are
+//! the same report. A stream for each request would need a second form for HTTP, streams between
+//! nodes, and a protocol to resume.
 
 use futures_util::future::join_all;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;

@@ -1,6 +1,9 @@
 //! Checks gRPC messages against the limits of [`message_limits`](super::message_limits) while their
 //! bytes arrive, before they are decoded. A message that would take too much memory is refused
 //! while only its encoded bytes are in memory.
+//!
+//! The scanner wraps the body. A codec that scans before it decodes would be simpler, but tonic
+//! creates codecs without settings, so the limits would have to be constants or global.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;

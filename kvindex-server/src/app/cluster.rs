@@ -1,5 +1,9 @@
 //! Runs a node as a member of its cluster: storage, the listener for other nodes if there is one,
 //! ingest, readiness and shutdown.
+//!
+//! Raft and the links between nodes have their own threads. The concurrency limit bounds the work
+//! of queries, but not that of accepting and refusing them. On a shared runtime, a flood of short
+//! queries would delay heartbeats and cause elections.
 
 use futures_util::future::BoxFuture;
 use std::future::poll_fn;

@@ -1,5 +1,12 @@
 //! Lets a node catch up with its cluster after its process was frozen. Until then its matches are
 //! suspect, and it refuses changes; see `node/freezes.rs`.
+//!
+//! Changes are refused because their callers may have given up, and made later changes through
+//! another node. After a second, in which the waiting calls are read, the node confirms each
+//! shard's commit index with the leader, and applies the log up to it.
+//!
+//! A node without a peer port has no log to catch up with, so it makes the changes that waited. Its
+//! streams are `suspect` until it has read their batches.
 
 use futures_util::FutureExt;
 use futures_util::future::Fuse;

@@ -6,6 +6,10 @@
 //! when it has caught up *and* is a voter in every shard. These conditions only need to hold once:
 //! a node that is cut off later still answers queries, and a later membership change must not make
 //! all nodes unready at the same time.
+//!
+//! The votes are those that the shards have committed, not those in the directory. Otherwise a
+//! replaced node would be ready before any shard counts its vote, and a rolling restart would stop
+//! the next voter too early, and lose the quorum.
 
 use parking_lot::Mutex;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! Groups workers into instances. Other indexers register each data-parallel rank separately and
 //! answer by instance. Here each such rank is a worker with a label that names its instance.
+//!
+//! The best rank counts, not the union of all ranks that Mooncake's documentation describes. No
+//! single rank could serve the combined prefix, so that match would be too long.
 
 use kvindex_proto::v1;
 use std::collections::BTreeMap;

@@ -2,6 +2,11 @@
 //! rank separately. Adding a rank to an existing worker would change the worker's event streams,
 //! which drops its indexed blocks. Therefore each rank becomes a worker, with a label that names
 //! its instance.
+//!
+//! The worker's id is `tenant/instance/rank`, because a caller that is bound to a tenant may only
+//! use ids that begin with it. Values that a dialect must return, but for which a definition has no
+//! field, are labels too. So the registry is the only storage, and snapshots and replicas keep
+//! everything.
 
 use kvindex_proto::v1;
 use std::collections::BTreeMap;

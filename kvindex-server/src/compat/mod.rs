@@ -5,6 +5,17 @@
 //!
 //! A dialect is one module with a table of its routes, a name in `config/dialects.rs`, and an entry
 //! in [`calls`] and [`router`]. Access control and metrics identify its calls by that table.
+//!
+//! Each dialect is off by default, because its paths are short and common (`/query`), and each one
+//! can be attacked. Dialects have no ports of their own, which would each have to be protected,
+//! encrypted and added to the chart. A separate process in front would add a hop, and would need
+//! the complete native answer to write a part of it.
+//!
+//! Status codes and shapes follow the originals, but the wording of errors does not. The trust
+//! state is in a header, because strict clients reject unknown keys in a body.
+//!
+//! Each data-parallel rank is a worker (`instances.rs`), and an instance's match is that of its
+//! best rank (`fold.rs`).
 
 mod body;
 mod dynamo;

@@ -7,6 +7,16 @@
 //! | accepted connections | what the settings ask for, at most a quarter of the rest | 4,608 |
 //! | connections to engines and pools | an eighth of the rest | 7,912 |
 //! | event streams | all others | 50,776 |
+//!
+//! The limit is divided once, at start, and no part borrows from another.
+//!
+//! A stream counts its worst case, with its replay socket open, because all streams replay at once
+//! after a restart of the node. So a node allows fewer streams than it could usually hold. A pool
+//! of replay sockets would save descriptors, but one tenant's engines could then delay the recovery
+//! of another's.
+//!
+//! Applying a log entry checks no limit, because nodes may have different limits.
+//! `node/stream_budget.rs` checks before a change is proposed, and again when a node subscribes.
 
 use kvindex_core::internal::replication::max_storage_files;
 use rustix::process::{Resource, getrlimit};

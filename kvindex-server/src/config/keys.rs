@@ -1,6 +1,9 @@
 //! Defines the keys. A key is a field of a configuration struct, written once in [`section!`] with
 //! its help text, name, default and accepted values. The file's syntax, flags, variables, `--help`,
 //! the reference page, printed configurations and errors follow from that definition.
+//!
+//! `toml` reads the file and `clap` the flags, but neither defines a key once for all these uses,
+//! or keeps the origin of each value.
 
 use clap::{Arg, ArgMatches, Command};
 use kvindex_engines::workers::RawWorker;

@@ -9,7 +9,7 @@ use super::forms::size;
 /// Memory that does not grow with the fleet: process, log store, connections.
 const BASE_BYTES: u64 = 320 << 20;
 /// Memory to plan as a multiple of the index size, for snapshots, bursts of events and the
-/// allocator's overhead. `docs/operate/sizing.md` has the measured peaks.
+/// allocator's overhead. See `docs/operate/sizing.md`.
 const PEAK_FACTOR: u64 = 2;
 /// Like [`PEAK_FACTOR`], for a node that keeps its log and its snapshots in memory. Together they
 /// take up to twice the index.

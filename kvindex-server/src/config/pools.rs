@@ -1,6 +1,9 @@
 //! Pools (Mooncake KV-cache stores that engines share), defined in the file as `[[pools]]`, and the
 //! keys under which engines store blocks there. docs/engines/mooncake-pools.md describes the
 //! fields.
+//!
+//! The named forms of keys are shorthands for templates. Engines change their keys between
+//! releases, and a new form then needs a setting, not a release of kvindex.
 
 use kvindex_core::engine::{Release, parse_version};
 use kvindex_core::internal::EngineRole;

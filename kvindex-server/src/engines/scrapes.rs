@@ -5,6 +5,22 @@
 //! A target (an engine's metrics endpoint) is scraped whether or not its model has requests,
 //! because even the first request must avoid a sleeping engine. Each new scrape is passed to the
 //! model's scheduler and to the hit statistics.
+//!
+//! With one reader, an engine serves one page a second, however many nodes and gateways there are,
+//! and all of them agree on its state. Gateways get the scrapes with the list of workers, which
+//! they request once a second anyway. A stream to each gateway would save about a second, but would
+//! need a protocol to resume. Scrapes are not in the log, because they are worthless after seconds,
+//! and would be most of an idle cluster's entries.
+//!
+//! A scrape travels with its age, which counts from the start of the call. So a delayed reply
+//! cannot look newer than it is.
+//!
+//! A page that the node cannot read is no evidence against its engine, because a firewall between
+//! the two may be the cause. `Schedule` still uses that engine, and each gateway scrapes it itself.
+//!
+//! Only complete and current gauges reach a scheduler, because it discounts reservations by them. A
+//! page without the running or the waiting requests is no reading of 0. SGLang can show its last
+//! batch for 30 s after that has ended, so its requests count only while its step counters move.
 
 use arc_swap::ArcSwap;
 use axum::http::StatusCode;

@@ -2,6 +2,9 @@
 //! other nodes. Prefix recovery uses them to find cached prefixes whose events the index missed.
 //! They must be sent because only a shard's leader inserts recovered prefixes, but a router may
 //! query any node.
+//!
+//! Token ids never leave a node. A sample helps only if it reaches the leader before the engine's
+//! store event does, so a lost or late message delays recovery, and does no other harm.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,6 +6,9 @@
 //! pull in between would mix blocks of different weights and change a completion. A restart closes
 //! the engine's event sockets, so reported settings are trusted only if all ranks have stayed
 //! connected since the node requested them.
+//!
+//! The reported settings are in the log nevertheless. Otherwise a node that has just started would
+//! list pairs without their connectors, and their requests would fail.
 
 use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::{

@@ -1,5 +1,8 @@
 //! Finds the part of a prompt that a pool (a shared Mooncake store) holds, and how far it extends
 //! each worker's match. Blocks are looked up at the pool's metadata server, the *master*.
+//!
+//! A lookup proceeds in growing steps, and ends at the first miss. It reads every key of a block,
+//! because engines do not group their keys by default.
 
 use kvindex_core::internal::EngineRole;
 use kvindex_core::internal::mirror::{Digest, HashProfile};

@@ -1,6 +1,21 @@
 //! Pools: Mooncake stores that the engines of a model share. A pool is not part of the index,
 //! because its master (the metadata server) does not announce evictions. A query computes the keys
-//! of its prompt and looks them up at the master (docs/decisions/0030-pools.md).
+//! of its prompt and looks them up at the master.
+//!
+//! Following the master's events would keep evicted blocks forever. Listing all keys periodically
+//! costs the master too much time and memory, and is outdated between two lists. A lookup of given
+//! keys is cheap, and takes no lease on them.
+//!
+//! A key contains the engine's full digest, of which events have only 64 bits, so the node must
+//! compute the engine's hashes. A wrong seed then looks like an empty pool. Three things limit that
+//! risk:
+//!
+//! - The result has its own fields, and never changes a worker's `matched_tokens` or trust state.
+//! - A pool is `unproven` until a key of the configured form is found.
+//! - `kvindex pool check` derives the right settings from the master's keys (`check.rs`).
+//!
+//! A query waits for the master only for the pool's `timeout`, and holds no turn meanwhile. A
+//! missing answer is `unknown`, not 0. Once a probe has failed, queries do not wait.
 //!
 //! This file tracks the state of each pool. `lookup.rs` answers queries.
 

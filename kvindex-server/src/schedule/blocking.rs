@@ -5,6 +5,21 @@
 //!
 //! One poll per call would exhaust the HTTP/2 streams to the node that schedules the model, and log
 //! replication needs these streams too.
+//!
+//! Polling is the only way to wait. If each waiting request kept or repeated its own call, a long
+//! queue would take all streams of its client's connection, and each repetition would match the
+//! prompt again. A stream of decisions would save four small calls a second, but it would need a
+//! second form for HTTP, and streams between nodes.
+//!
+//! A node that does not know a list's id replies that the list is lost. That one reply covers a
+//! restart, a new scheduling node, and a client that was silent for too long. The requests are then
+//! submitted again, a few at a time, and keep their age and their deadline.
+//!
+//! Silence counts only while the listener runs, so that neither side blames the other for its own
+//! pause. The scheduling node's clock for leases and lists stops while that node is paused
+//! (`requests/expiries.rs`), and a client adds up the timeouts of its failed polls. A client gives
+//! up after 2 s, and the node after 2.5 s. So a frozen node delays waiting requests for up to 2 s,
+//! but a shorter pause does not empty the queue onto the engines.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -3,6 +3,29 @@
 //!
 //! Having a single scheduling node improves performance but is not needed for correctness, so a
 //! node that cannot reach it schedules locally.
+//!
+//! # Failover
+//!
+//! A node *stands in* while it knows no leader, or if the leader does not answer well within the
+//! caller's timeout. It assigns an engine at once, even if the request has waited before. So an
+//! overloaded leader can have the same effect as a failed one: waiting requests go to the engines'
+//! own queues, where the scheduler's order does not apply.
+//!
+//! The leader learns of such a request with its caller's next report, and counts its prompt as one
+//! without a match. Its engine may therefore get a second long prompt. Requests that are never
+//! reported count as those of other clients.
+//!
+//! A new leader starts without the old ledger, and learns speeds and conversations anew. Client
+//! libraries report their open requests every second, so it lacks a running request for up to a
+//! second. Waiting requests are submitted again (`blocking.rs`).
+//!
+//! A node that has missed a change of leaders forwards to the former leader, which decides alone.
+//! Such a call is not counted as unforwarded, and can get another plan if it is repeated at another
+//! node.
+//!
+//! If a blocking call is repeated at another node while the first still waits, the decision goes to
+//! the later call. The earlier one returns only at its timeout, if it has one. So does a call whose
+//! request is reported as `cancelled` meanwhile.
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};

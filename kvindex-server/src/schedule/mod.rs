@@ -11,6 +11,31 @@
 //! | `fleet/` | the model's engines; finds a request's candidates and their matches |
 //! | `requests/` | the record of each open request, wait lists, and the limits on callers |
 //! | `pulls/` | which engines may pull from each other |
+//!
+//! # Engines as numbers
+//!
+//! Engines have dense numbers, so candidates, exclusions and the engines with equal matches are
+//! sets of bits, and an engine adds very little to the time of a call. Only the scheduling node
+//! knows the numbers; messages between nodes have names. Numbers from the log would let the
+//! receiving node match. But names that are no workers would need log entries, and a lagging node
+//! could use a number that has a new meaning.
+//!
+//! The receiving node hashes the prompt, so the work that grows with the prompt stays on the node
+//! that has checked and charged the caller. Forwarded tokens would be eight times as large as the
+//! hashes of 16-token blocks, and one node would hash all prompts of a model.
+//!
+//! A caller sends its list of engines once, and gets an id, which is the list's SHA-256 hash. So no
+//! caller can replace another's list, and an id is valid on every node. Lists need no replication:
+//! if a node lacks one, the client repeats the call with the names.
+//!
+//! In these cases the node handles engines one by one, so the time of a call grows with the fleet:
+//!
+//! - Engines of one hybrid model announce different KV-cache groups.
+//! - An engine has a tier with an unknown name.
+//! - The prompt consists of engine hashes, and an engine does not share its hashes with others, or
+//!   has another block size than the call.
+//! - The call has candidates without a `candidates_id`.
+//! - The call is sampled for the hit statistics, or is the first after a worker has changed.
 
 mod blocking;
 mod fleet;

@@ -1,5 +1,21 @@
 //! The status page at `/ui`. Its files are built into the binary and served without a token. They
 //! contain no data; the page calls the API with the token that the user enters.
+//!
+//! A page that required a token would need it before it is loaded. A cookie would allow forged
+//! requests, and a token in the URL would appear in logs. So the page asks for the token, stores it
+//! for the tab, and sends it in a header. The page is on the API's port, because browsers reject
+//! calls to another origin. It uses only the native API, so programs can read all that it shows.
+//!
+//! The scripts never parse text as markup, because callers choose worker ids and model names. They
+//! create elements by name and fill them with text. The content security policy requires trusted
+//! types and allows none, so a mistake causes an error in the console instead of a vulnerability.
+//!
+//! There is no framework or bundler, which would add a second tool chain and its dependencies.
+//!
+//! The page begins with the four figures of `crates/traffic`. Its table of engines then shows
+//! whether one engine causes a bad figure, so unreachable engines come first, and in a large fleet
+//! the worst follow. If no router reports requests, the page begins with the index's figures
+//! instead: queries, query latency, matched share and live event streams.
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};

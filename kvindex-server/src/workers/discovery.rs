@@ -3,6 +3,14 @@
 //! Only the leader of shard 0 runs discovery. It starts by listing all objects with a consistent
 //! (quorum) read from the Kubernetes API server, so it never acts on older data than the previous
 //! leader did.
+//!
+//! A permanent watch on each follower would save that list. But it could be behind, and a new
+//! leader would then unregister workers that the last one has just registered. An old leader that
+//! has not noticed the election can still make a change, which the new leader corrects in its next
+//! round.
+//!
+//! The node's readiness does not depend on discovery, because registered workers can be served
+//! without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,11 +2,32 @@
 //!
 //! Routers fail open, so such an index causes no error. But engines should store the prompts that
 //! routers query (`../prompt_checks.rs`, `mismatch.rs`) once these have left their queues
-//! (`../engines/queues.rs`), and announce what they compute (`stalls.rs`). `failed_queries.rs` counts the
-//! queries that cannot match, and `stopped_queries.rs` notices when none arrive any more. No rule
-//! needs route reports. If the evidence fits two causes, a finding names both.
+//! (`../engines/queues.rs`), and announce what they compute (`stalls.rs`). `failed_queries.rs`
+//! counts the queries that cannot match, and `stopped_queries.rs` notices when none arrive any
+//! more. No rule needs route reports. If the evidence fits two causes, a finding names both.
 //!
 //! `api/self_check.rs` collects the evidence of all nodes, and publishes the verdict.
+//!
+//! # Limits
+//!
+//! - Without route reports, a mismatch raises no alarm unless it affects nearly all prompts. If
+//!   nine of ten queried requests never reach an engine while the engines serve others, that raises
+//!   it too.
+//! - A prefix is not checked in a `Schedule` call, where it is often an estimate, or for a hybrid
+//!   model. Neither is a prompt of fewer than two blocks.
+//! - The node does not see a router's own queue, or that of an engine without metrics. If such a
+//!   queue jumps from nothing to more than a minute, its prompts count as missing until the first
+//!   of them is stored. The node also assumes that engines start their requests in order. While one
+//!   engine's queue takes several minutes, only reports give a verdict.
+//! - An engine does not store a prompt again that it has cached. So a prompt counts as missing if
+//!   the index has missed its blocks and cannot recover them, such as a fixed health probe after a
+//!   node's restart.
+//! - A router with sticky sessions that gets no new session for two minutes raises
+//!   `queries_stopped`. That alarm pauses whenever the engines' work falls by a quarter, so with
+//!   light traffic its alert may not fire. A node that restarts forgets that queries were steady.
+//! - A wrong model name or token is only a warning unless it affects most of a tenant's queries.
+//! - An engine's counters cover all ranks at its address, so a stalled rank is hidden by the events
+//!   of another.
 
 mod failed_queries;
 mod mismatch;

@@ -1,4 +1,7 @@
 //! Converts answers to protocol messages.
+//!
+//! The gRPC encoder of `WorkerMatch` is written by hand. A new field of that message that depends
+//! on the query therefore needs a line here.
 
 use kvindex_core::DpRank;
 use kvindex_core::engine::GroupKind;

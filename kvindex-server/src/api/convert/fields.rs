@@ -1,4 +1,4 @@
-//! Encodes protobuf fields directly into a buffer. Generated code takes five times as long, and an
+//! Encodes protobuf fields directly into a buffer. Generated code is several times slower, and an
 //! answer contains about twenty fields per worker.
 
 /// Appends the fields of one message to a buffer.

@@ -6,6 +6,19 @@
 //! many index entries each tenant may keep in each shard, and sends each [`ShardLimit`] to that
 //! shard's leader. A limit that is already met evicts nothing, so repeated and concurrent requests
 //! do not add up.
+//!
+//! A node evicts down to 95 % of its cap, so that it does not evict all the time. Between two
+//! checks, the index can exceed the cap. The node with the least memory limits the whole cluster,
+//! because it would otherwise be killed and restarted repeatedly.
+//!
+//! The node above its cap divides the loss, because a leader cannot tell how many bytes another
+//! node uses. If the leader of shard 0 planned for all shards, one shard without a quorum would
+//! stop all evictions. A shard without a leader keeps its part of the excess until it has one; if
+//! the others evicted for it, each election would cost blocks that fit.
+//!
+//! A new leader plans from the applied state. Its predecessor's entries that are still in flight
+//! name the same blocks, because equal indexes give the same plan. After the import of a snapshot
+//! the plans can differ, which evicts at most one round too many.
 
 use futures_util::future::join_all;
 use std::collections::BTreeMap;

@@ -8,6 +8,9 @@
 //! The limits can still be exceeded in two cases: if that leader does not respond, a node checks
 //! its claim locally, and a new leader does not know the earlier claims. Even then, no node
 //! subscribes to more streams than it has file descriptors for.
+//!
+//! Counting the streams in shard 0's log would be exact. But a registration would then be two
+//! entries in two logs, and a crash between them would need a repair.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -4,6 +4,11 @@
 //! The leader of shard 0 asks every member which versions it supports, and only the answers of
 //! running processes count. A member that is down may restart with an older binary, so it blocks
 //! the upgrade until it responds or is removed.
+//!
+//! The version never decreases, so a node can be rolled back only until the last one is upgraded.
+//! An operator's command to raise it, as in Kafka, would allow a later rollback, but can be
+//! forgotten, and a cache can be rebuilt instead. The members' versions are not kept in the
+//! directory, because a node that is down for its rollback would still count as upgraded.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Compares this node's replica of each shard with those of the voters, and copies the shard again
-//! if it has diverged. The copy itself is in the core's `replication/shard/copy.rs`. See decision
-//! 0049.
+//! if it has diverged. The copy itself is in the core's `replication/shard/copy.rs`.
 //!
 //! A checkpoint is a log entry at which every node records its digest (a hash) of the shard. A
 //! leader periodically proposes one while its shard changes. A node without a checkpoint, for
@@ -8,6 +7,29 @@
 //! asks the voters for their digests at that entry until it agrees with a majority. The [`Verdict`]
 //! sets the replica's [`Agreement`], which affects the trust state reported with matches, and the
 //! choice of leaders.
+//!
+//! Replicas can differ although they applied the same log, for example if a command panics on one
+//! node only. The majority decides, not the leader, because a wrong leader would make the correct
+//! followers look wrong. If voters that are down could still decide, no node copies, because it
+//! might overwrite the correct state.
+//!
+//! A node that differs reports the shard's streams as `suspect` until it agrees with a majority. An
+//! outvoted node hands the shard over, sends no snapshot of it, and leads it again only if no other
+//! voter can. It keeps its id, vote and log. Rejoining under a new id would drop a vote, which can
+//! cost the quorum, and would copy all shards. Stopping the node would stop the whole cluster if a
+//! bug makes all nodes differ.
+//!
+//! The digest covers the shard's blocks and registered workers, but not the directory of nodes,
+//! which affects no answer. It is a format: a release that changes it needs a new cluster version,
+//! because upgraded nodes would otherwise be outvoted.
+//!
+//! # Limits
+//!
+//! - A difference is noticed up to a minute late, and a wrong leader can send its snapshot
+//!   meanwhile.
+//! - The verdict is not stored, so a node that restarts is trusted until its next comparison.
+//! - During a copy, the node applies no entries of the shard, so its `lease` and `linearizable`
+//!   reads can fail. While it loads the copy, a worker can briefly show an older state.
 
 use futures_util::future::join_all;
 use std::sync::Arc;

@@ -20,6 +20,17 @@
 //! voter, even the preferred one, receives only B. It transfers the shard to a voter that receives
 //! B and C. Only the first rule can lower the number of received streams, so leadership stabilizes
 //! as long as the connections do not change.
+//!
+//! Three delays keep shards in place. A connection is settled only after 5 s. The other voter must
+//! then be better for another 5 s; together, that outlasts the pause between two attempts to
+//! reconnect, so an engine's restart moves no shard. A node that has lost a shard for its
+//! connections does not get it back for balance for five minutes (`handover.rs`).
+//!
+//! If no voter reaches all engines of a shard, the other engines stay `suspect` until the network
+//! is repaired. Followers could forward their events to the leader instead. But the sequencer would
+//! then have to join batches from several connections, and it detects restarts by the connection.
+//! ZeroMQ's heartbeats would close a silent connection sooner, but they need an answer from the
+//! engine's process, and would not move the shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

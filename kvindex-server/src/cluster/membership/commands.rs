@@ -5,6 +5,17 @@
 //! nodes), unless the directory changed after the validation. Finally it *waits* until every
 //! shard's leader has applied the change, so that the operator may stop a node at once.
 //!
+//! Each shard follows the directory some time later, so commands and readiness go by the shards'
+//! committed voters. By the directory alone, two removals in a row would both be accepted, and the
+//! shards could remove the live node before the dead one.
+//!
+//! There is no `--force`. Without a quorum it could not work, and with one it could only lose that
+//! quorum. `kvindex cluster recover` is the way back (`lost_quorum.rs`).
+//!
+//! Only an operator lowers the number of voters: a replacement inherits the vote. A cluster of one
+//! grows through two voters, where one lost disk ends it. Going to three in one step would leave
+//! the second node unready until a third exists, so a cluster of two could not be restarted.
+//!
 //! A node without a data directory [leaves](leave) by the same commands when it stops.
 
 use futures_util::FutureExt;

@@ -5,6 +5,9 @@
 //! their identities. The cluster ids show which cluster is newer (see [`ClusterId::replaces`]), and
 //! that cluster always wins: its members and new nodes ignore the former members, and a former
 //! member stops.
+//!
+//! If two survivors are both recovered once, neither cluster replaces the other. They are reported
+//! like any two clusters with the same peers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,6 +8,11 @@
 //! every other founder to store it, and only then starts the shards' first election. If it crashes
 //! in between, it continues from the stored plan.
 //!
+//! Node ids are never reused, because a node that has lost acknowledged entries must not vote as if
+//! it still had them. A joining node becomes a voter while there are fewer voters than the
+//! admitting node's `cluster.size`. That size is not replicated, so a cluster that one node has
+//! founded can grow.
+//!
 //! Both sides of a join are here: `join` asks, and `accept_join` answers. Afterwards, a member
 //! announces a new address with `announce_address`, and notices its removal in `watch_membership`.
 

@@ -9,6 +9,21 @@
 //!
 //! This order ensures that no node ever runs with the new membership under the old cluster id, and
 //! that an interrupted recovery can be repeated.
+//!
+//! Entries that are not known to be committed are kept. A follower learns of a commit only with the
+//! leader's next message, so its last entries may have been acknowledged. Keeping one that was not
+//! is harmless, because its caller got an unknown outcome.
+//!
+//! The new cluster id keeps the first half of the old one, and counts the recoveries. So two ids
+//! alone show which cluster replaces the other (`former_members.rs`). A list of former ids would
+//! also be exact for rival recoveries, but each joining node would have to receive and store it.
+//!
+//! Node ids continue after the highest one in any shard, because a new node reads old memberships
+//! from the log, and must not find its own id there. Log positions that only the lost nodes had are
+//! used again. Skipping them would need a guess at their number, and a log cannot have a hole.
+//!
+//! The recovery is a command of its own, so a running node has no recovery mode. A flag of `serve`,
+//! like etcd's `--force-new-cluster`, could stay in a unit file and recover again at each restart.
 
 use futures_util::future::BoxFuture;
 use std::path::{Path, PathBuf};

@@ -17,6 +17,9 @@
 //!
 //! A removed node stays a learner of shard 0 until it has left all other shards. It therefore still
 //! receives the directory, and hands over the shards that it leads.
+//!
+//! A change of several voters can take two log entries, so a leader also finishes a change that an
+//! earlier leader began.
 
 use futures_util::future::join_all;
 use std::collections::BTreeSet;

@@ -3,6 +3,19 @@
 //! A node discards its data only if a running cluster can restore it. Damaged data therefore stays
 //! in place until the node's own cluster accepts it under a new id, which requires a majority of
 //! the other nodes. Otherwise the start fails.
+//!
+//! That admission is a log entry, so it proves that a majority runs without this node. A peer's
+//! report of leaders would not: it can be seconds old, and count on the damaged node. If damaged
+//! data were simply moved aside, a single node would start empty and look healthy, and three
+//! damaged nodes would found an empty cluster. For the same reason, `node.json` is replaced, never
+//! removed. Always waiting for an operator would be simpler, but each damaged disk would then need
+//! a person, although the cluster has the data.
+//!
+//! A data directory that vanishes from a running node counts as a disk that hangs: writes wait, and
+//! the node is not ready and hands its shards over. The process does not exit, because a service
+//! manager would restart it with an empty directory, and nothing would show the loss. A node that
+//! starts with an empty directory cannot know that it had data, for example if its volume is not
+//! mounted.
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

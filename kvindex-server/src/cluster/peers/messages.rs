@@ -1,6 +1,10 @@
 //! Messages between nodes, apart from the shards' Raft messages: handshakes, bootstrap, joining,
 //! and changes for the leader of a shard. They travel in the same
 //! [`Envelope`](kvindex_core::internal::replication::Envelope) as those of the shards.
+//!
+//! Fields are serialized by name, so a new field with `#[serde(default)]` needs no new cluster
+//! version. The handshake must never change, because nodes of all releases learn each other's
+//! versions from it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -6,6 +6,14 @@
 //! workers, leaders or streams change, and once a second. A new leader first commits an empty
 //! entry. After that, every proposal of an earlier leader is either applied or discarded, and each
 //! stream resumes after its last event batch in the index.
+//!
+//! Followers subscribe because an election and a new subscription take seconds, and engines publish
+//! to sockets that buffer nothing. A replay could fill that gap, but the replay socket is optional,
+//! and all streams of a failed node would request one at once.
+//!
+//! A stream whose commands are not committed returns to standby, and keeps them in its backlog. The
+//! leader commits another empty entry, and leads the stream again. If the failed proposal was
+//! committed after all, the index drops the duplicates by generation and number.
 
 use bytes::Bytes;
 use parking_lot::Mutex;

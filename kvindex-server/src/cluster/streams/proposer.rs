@@ -5,6 +5,13 @@
 //! Each stream has its own task, and the streams of a shard take turns to propose. The stream whose
 //! turn it is also proposes the commands of the waiting streams, so a busy shard writes a few large
 //! entries. Every node applies a committed entry in `crates/state`.
+//!
+//! With two entries in flight, a change of leader could commit the second without the first. The
+//! stream's number would then be past the missing batches, so the gap would never be detected.
+//!
+//! Without a bound, a replay of large batches would make an entry that no follower can accept in
+//! time, and each retry would make another. A single batch is never divided, because its number can
+//! be applied only once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

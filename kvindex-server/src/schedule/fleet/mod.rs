@@ -1,5 +1,10 @@
 //! A snapshot of one model's engines and their state, precomputed so that a call needs only bitset
 //! operations.
+//!
+//! A change of a worker counts in the next call. Trust states, connections and adapters are read
+//! again after a time that grows with the fleet, so that reading them takes a constant share of the
+//! node's time. In a fleet of 4,000 engines, a stream can therefore be `suspect` for a second
+//! before `Schedule` halves its match.
 
 pub(super) mod candidates;
 pub(super) mod engines;

@@ -15,6 +15,21 @@
 //! The rate limit follows the same idea. Each claim comes with free reports: one per new state, and
 //! two renewals per second. Only other reports are charged to the caller, so an attacker cannot
 //! block the gateway's renewals and final reports.
+//!
+//! A node tells callers apart only by token and address, which many gateways may share. So a quota
+//! that refuses would let one caller lock the others out, whereas forgetting a claim costs only
+//! accuracy. A fixed rate of reports would not work either: renewals depend on how long requests
+//! last, and a limit that allows for the longest stops no flood. Any caller may report a request,
+//! because a router may call through a proxy with several addresses, and its token may be replaced
+//! while the request runs.
+//!
+//! False claims could make an idle engine look busy. For example, a router reserves an engine and
+//! crashes before it sends the request. The engine's metrics still show no request a few seconds
+//! later, so the claim is discounted. Replacing such claims gains little, because the scheduler
+//! ignores further announcements for an engine whose metrics keep lacking them. But a new
+//! `Schedule` call always counts at first, and can mislead the learnt speeds. Only the right
+//! `schedule`, a limit on the rate of queries, or the network keeps such a caller out.
+//! `plausible.rs` bounds the numbers in reports, and `../statistics.rs` the autoscaling signal.
 
 use hashbrown::HashMap;
 use kvindex_proto::v1::RequestState;

@@ -1,6 +1,9 @@
 //! A wait list holds one client's requests for one model that are waiting, or whose decision is not
 //! acknowledged yet. One poll keeps the whole list alive, and its cost depends only on the
 //! decisions that it returns.
+//!
+//! Decisions are numbered, and each poll acknowledges the last number that its client has seen. So
+//! a lost response loses nothing.
 
 use kvindex_scheduler::RequestId;
 use std::collections::{BTreeMap, BTreeSet};
