@@ -1,5 +1,6 @@
 //! gRPC's health service. The node and each of its services are serving while `/readyz` succeeds.
 //! [`FRESH_SERVICE`] is stricter, so that a client's load balancer can avoid outdated nodes.
+//! Kubernetes probes must not use it, because a lost quorum would then empty the Service.
 
 use axum::body::Body;
 use axum::extract::Request;
