@@ -1,4 +1,4 @@
-//! The table in `docs/reference/tested-engines.md`, with a row for each case and view. Rows are
+//! The table in `README.md` beside this file, with a row for each case and view. Rows are
 //! written if `KVINDEX_WRITE_RECORDED=1` is set. Otherwise they are compared with the measured
 //! values, so that they stay current.
 
@@ -72,7 +72,7 @@ struct Page {
 
 impl Page {
     fn path() -> PathBuf {
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/tested-engines.md")
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/it/recorded_engines/README.md")
     }
 
     fn read() -> Self {
@@ -157,7 +157,7 @@ pub(super) fn check_row(name: &str, row: &Row) {
     assert_eq!(
         kept,
         Some(line.as_str()),
-        "docs/reference/tested-engines.md is stale; its first section describes how to update it"
+        "recorded_engines/README.md is stale; its first section describes how to update it"
     );
 }
 
