@@ -165,7 +165,7 @@ fn no_order_of_hybrid_groups_looks_like_a_log_before_version_1() {
     }
 }
 
-/// Commit 3d381372 wrote this file, of the same history.
+/// The file has the same history, in the layout before version 1.
 #[test]
 fn snapshot_before_version_1() {
     let kept = include_bytes!("../golden/snapshot-v0.bin");

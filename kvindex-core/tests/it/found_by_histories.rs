@@ -1,5 +1,5 @@
-//! Regression tests for bugs found by random histories against the naive model. Each is named after
-//! the rule that it checks and reduced to a few steps.
+//! Regression tests: random histories against the naive model, reduced to a few steps. Each is
+//! named after the rule that it checks.
 
 use std::collections::BTreeSet;
 

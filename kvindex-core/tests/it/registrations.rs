@@ -82,7 +82,7 @@ fn stream_commands(registration: u64) -> [Command; 4] {
     ]
 }
 
-/// Found by simulation: a batch proposed by an earlier leader arrived after its worker had been
+/// Regression test: a batch proposed by an earlier leader arrived after its worker had been
 /// unregistered and registered again. It was applied as the first batch of the new registration,
 /// without detecting a gap.
 #[test]

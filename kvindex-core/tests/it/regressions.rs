@@ -1,4 +1,4 @@
-//! Regression tests for bugs found in a review, each named after the rule that it checks.
+//! Regression tests, each named after the rule that it checks.
 
 use std::collections::BTreeSet;
 

@@ -168,8 +168,8 @@ fn clearing_all_tiers_after_a_gap_restores_complete_coverage() {
     }
 }
 
-/// Found by simulation: lost batches had stored blocks in host memory, which a clear of the device
-/// does not remove. The stream was reported as complete although matches were too short.
+/// Regression test: lost batches had stored blocks in host memory, which a clear of the device does
+/// not remove. The stream was reported as complete although matches were too short.
 #[test]
 fn device_clear_after_a_gap_leaves_coverage_incomplete() {
     let mut rig = Rig::new(&["a"]);
@@ -331,8 +331,8 @@ fn chains_longer_than_a_run_match_completely() {
     rig.index.internal().check_invariants().unwrap();
 }
 
-/// Found by random histories: an offloaded block arrived before its parent, which was then stored
-/// on the device.
+/// Regression test: an offloaded block arrived before its parent, which was then stored on the
+/// device.
 #[test]
 fn a_block_on_host_finds_its_parent_on_the_device() {
     let mut rig = Rig::new(&["a"]);
@@ -358,7 +358,7 @@ fn number_of_tiers_per_stream_is_limited() {
     assert_eq!(rig.ask("x")[0].stream.coverage, Coverage::Incomplete);
 }
 
-/// Found in review: the second position of a repeated engine hash had an owner, but no engine hash.
+/// Regression test: the second position of a repeated engine hash had an owner, but no engine hash.
 #[test]
 fn repeated_engine_hash_in_one_event_can_be_removed() {
     let mut rig = Rig::new(&["a", "b"]);
@@ -381,7 +381,7 @@ fn repeated_engine_hash_in_one_event_can_be_removed() {
     assert_eq!(rig.hit("b", "xxy"), 1);
 }
 
-/// Found in review: an orphan that was announced again with a known position also remained an
+/// Regression test: an orphan that was announced again with a known position also remained an
 /// orphan.
 #[test]
 fn orphan_stored_again_with_known_position_is_joined() {
@@ -394,7 +394,7 @@ fn orphan_stored_again_with_known_position_is_joined() {
     KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
 }
 
-/// Found in review: a block was placed in the namespace of its parent instead of its own.
+/// Regression test: a block was placed in the namespace of its parent instead of its own.
 #[test]
 fn parent_in_another_namespace_is_ignored() {
     let mut rig = Rig::new(&["a"]);
@@ -428,7 +428,7 @@ fn an_unreadable_event_makes_the_stream_suspect_until_a_clear() {
     );
 }
 
-/// Found in review: a clear of the device does not remove blocks in host memory that an earlier gap
+/// Regression test: a clear of the device does not remove blocks in host memory that an earlier gap
 /// hid.
 #[test]
 fn device_clear_keeps_other_tiers_incomplete() {
@@ -477,7 +477,7 @@ fn number_of_block_sizes_is_limited_per_worker() {
     }
 }
 
-/// Found in review: a chain continued below a repeated engine hash with the hashes of another
+/// Regression test: a chain continued below a repeated engine hash with the hashes of another
 /// chain, so that a run contained a block that did not follow the previous one.
 #[test]
 fn chain_continues_at_the_position_of_a_repeated_hash() {

@@ -326,8 +326,8 @@ async fn check(
 
 /// Returns how often a series may find its log unreadable.
 ///
-/// About 2 % of torn writes leave sled unreadable, as docs/reference/consistency.md says. The limit
-/// is far above that rate, and still fails a sled that cannot recover from torn writes at all.
+/// About 2 % of torn writes leave sled unreadable. The limit is far above that rate, and still
+/// fails a sled that cannot recover from torn writes at all.
 fn tolerated_refusals(engine: BackendKind, fault: Fault, rounds: u32) -> u32 {
     if (engine, fault) == (BackendKind::Sled, Fault::Torn) {
         3 + rounds / 10

@@ -144,7 +144,7 @@ fn index_error<E: std::fmt::Debug>(error: WriteError<E>) -> E {
     }
 }
 
-/// Regression test for the whole class: a restarted engine's batch 0 was dropped as a duplicate, so
+/// Regression test: a restarted engine's batch 0 was dropped as a duplicate, so
 /// its old blocks matched, and counted as exact.
 #[tokio::test]
 async fn any_node_follows_the_rules_of_a_plain_index_despite_lost_responses_and_a_failover() {

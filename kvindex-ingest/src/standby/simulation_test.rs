@@ -464,9 +464,8 @@ impl ClusterWorld {
     }
 }
 
-/// Found by the random runs: a batch left over from a connection two restarts ago had the next
-/// number, and was accepted as current after two consecutive replays had failed because of
-/// restarts.
+/// Regression test: a batch left over from a connection two restarts ago had the next number, and
+/// was accepted as current after two consecutive replays had failed because of restarts.
 #[test]
 fn leftover_batches_prove_nothing_after_failed_replays() {
     use ClusterStep::{Answer, Deliver, Lead, Publish, Restart};
@@ -494,8 +493,8 @@ fn leftover_batches_prove_nothing_after_failed_replays() {
     world.run(&[]);
 }
 
-/// Found by the random runs: batches of two engine runs were read at once, and the replay that
-/// would have distinguished them failed.
+/// Regression test: batches of two engine runs were read at once, and the replay that would have
+/// distinguished them failed.
 #[test]
 fn engine_runs_are_not_mixed_when_the_replay_fails() {
     use ClusterStep::{Answer, Deliver, Lead, Publish, Refuse, Restart};
@@ -523,9 +522,8 @@ fn engine_runs_are_not_mixed_when_the_replay_fails() {
     ClusterWorld::new(WithReplay, 4).run(&steps);
 }
 
-/// Found by the random runs: without a replay socket, batches of an earlier engine run were
-/// accepted as the next ones, and a leader that knows the current run skipped its numbers up to the
-/// last of them.
+/// Regression test: without a replay socket, batches of an earlier engine run were accepted as the
+/// next ones, and a leader that knows the current run skipped its numbers up to the last of them.
 #[test]
 fn mixed_engine_runs_are_separated_at_the_last_number() {
     use ClusterStep::{Deliver, Lead, Publish, Restart};

@@ -612,8 +612,7 @@ mod tests {
         }
     }
 
-    /// Regression test for a bug found by the soak test: after many engines had come and gone, a
-    /// node received no events any more.
+    /// Regression test: after many engines had come and gone, a node received no events any more.
     #[tokio::test]
     async fn closing_engine_and_link_together_does_not_block_others() {
         let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
