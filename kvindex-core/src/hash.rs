@@ -33,8 +33,14 @@
 //!   seed 1337 of the previous sequence hash and the block's local hash, 8 little-endian bytes
 //!   each.
 //!
+//! A block's extra keys, such as a cache salt or an image, follow its token ids in the input of the
+//! local hash. Each is encoded as a tag and length-prefixed content. They change single blocks, and
+//! the chain carries them into all later blocks.
+//!
+//! Among n blocks, two different prefixes have the same hash with a probability of about n²/2^65.
 //! XXH3 is not a cryptographic hash. A client that chooses its tokens can cause a collision, and
-//! with it a wrong match.
+//! with it a wrong match. That costs a cache miss, and never gives a wrong completion, because the
+//! engine checks its own cache. A keyed or wider hash would be incompatible with the standard.
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;

@@ -16,7 +16,20 @@
 //! The window's *small blocks* are not hashed. The last one in each unit has the engine hash of the
 //! full-attention block, takes its position, and stands for the others. It keeps that position only
 //! while the engine holds those others, its [parts](crate::index::blocks::parts). Small Mamba blocks
-//! are placed in the same way, and have no parts. See decision 0091.
+//! are placed in the same way, and have no parts.
+//!
+//! A count of the parts would not do, because prompts that diverge inside a unit share a part. Each
+//! small window must fit into one unit, or cover whole ones. Other layouts are hashed in the
+//! greatest common divisor, because their matches would otherwise be too long.
+//!
+//! The unit belongs to the stream, and follows from the groups that it has announced on the device.
+//! With a unit taken from each batch, the hashes of a chunk would depend on the other events in its
+//! batch. A stream can still have blocks in several units, for example if a group with smaller
+//! blocks is announced late. Each unit has its own namespace, and a query compares their results by
+//! token position.
+//!
+//! Queries by sequence hashes must use the index's unit. Queries by engine hashes keep the
+//! engine's.
 
 use crate::engine::{GroupKind, GroupSpec, gcd};
 

@@ -60,6 +60,36 @@
 //! The crate has no tokenizer. Get a request's token ids from the engine, for example from vLLM's
 //! `POST /tokenize`, because a chat template changes them.
 //!
+//! # Batches, restarts and gaps
+//!
+//! Pass every batch to `KvIndex::apply_batch` in order, also the empty ones, with the engine's
+//! sequence number and timestamp. The index infers restarts and lost batches from the numbers, and
+//! then drops the stream's blocks, because the engine may have removed them. So matches may be too
+//! short, but never too long. After lost batches, the stream's coverage is incomplete until the
+//! engine restarts or clears all its tiers.
+//!
+//! Numbers cannot show two cases. An older batch that is repeated looks like a restart. A restart
+//! is missed if the first batch that you receive after it has exactly the next number. For these
+//! cases, and for replays, use `KvIndex::apply` with a `Command`:
+//!
+//! - `Events` names its generation, and ignores batches that were applied already. A jump in the
+//!   numbers is a gap here too.
+//! - `NewGeneration` reports a restart that you have detected.
+//! - `Gap` with `GapPolicy::KeepAsSuspect`, applied before the next batch, keeps the blocks.
+//!   Matches may then be too long, and their coverage is `Suspect`.
+//!
+//! # `top_k` and lengths
+//!
+//! `KvIndex::find` returns two views of the streams that the query selects:
+//!
+//! - `workers` has a row for each of the best `top_k` streams, with tiers, coverage and doubts.
+//!   Without `top_k`, every stream gets a row, so set it for large fleets.
+//! - `lengths` has the matched tokens of all streams, whatever `top_k` is. `iter` counts all tiers,
+//!   and `up_to` one tier and the faster ones. With `stamp_lengths` in the query, `stamped` adds
+//!   the coverage and the doubts of each stream.
+//!
+//! With `with_top_k(0)`, only lengths are computed.
+//!
 //! # When a match is exact
 //!
 //! A match equals the engine's cache, as of the last batch that you applied, if:
@@ -92,6 +122,14 @@
 //!
 //! Changes run one at a time in each *shard*, and by default there is one. If one thread cannot
 //! apply all your events, create [several shards](KvIndex::with_shards).
+//!
+//! Each worker belongs to one shard, and shards are changed in parallel. A query reads one shard
+//! after the other, so its answer does not show one moment across shards. Each shard also adds to
+//! the time of a query, and stores common prefixes once more. An export stops the changes of one
+//! shard at a time, and no queries.
+//!
+//! All models in an index share its locks. If many threads query different models, you can create
+//! one index for each model.
 //!
 //! # Features
 //!

@@ -1,4 +1,12 @@
 //! The scope in which blocks can match.
+//!
+//! The namespace has the properties that apply to every block of a prompt, such as the LoRA
+//! adapter. Those that change single blocks, such as a salt or an image, are part of the block's
+//! hash.
+//!
+//! Engines differ in which of these their events show, so one prompt has different hashes on
+//! different engines. Each `HashScheme` is therefore a namespace of its own, and a query is hashed
+//! once for each block size and scheme of its model.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -1,4 +1,9 @@
 //! Imports the pieces of a snapshot into the index. A piece holds a range of consecutive streams.
+//!
+//! A piece that cannot be imported whole is refused, and the node exits and keeps its files. With a
+//! right checksum, the cause is another release's layout, or a bug. A node that dropped the piece's
+//! blocks would become ready, and a rollout would go on until no node has them. The price is that a
+//! bug in the export can keep all nodes from starting.
 
 use kvindex_core::SnapshotError;
 use kvindex_core::internal::{StreamRange, Version};

@@ -1,8 +1,11 @@
 //! Applies commands to the index, and reports their changes.
 //!
 //! If a command panics, the panic is caught, and only the blocks of that command's worker are
-//! dropped. An uncaught panic would crash every replica, and again on each replay of the log. See
-//! decision 0033.
+//! dropped. An uncaught panic would crash every replica, and again on each replay of the log.
+//!
+//! If not even the workers and their stream positions can be kept, the process aborts. A panic in
+//! the observer is caught too, and changes no state. Other panics outside the index, for example
+//! while a log entry is decoded, end the node.
 
 use kvindex_core::internal::replication::run_blocking;
 use kvindex_core::internal::{ChangeEvent, Recovery, ShardWriter, Version};

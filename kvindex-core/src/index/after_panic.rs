@@ -6,6 +6,26 @@
 //! they are updated by plain assignments, which a panic cannot leave half done. The blocks of
 //! workers that did not cause the panic are copied through a snapshot, which is validated before
 //! import.
+//!
+//! The command is then applied to the new index without its blocks. So positions and KV-cache
+//! groups are those after the whole command, wherever the panic occurred, and replicas agree
+//! without a message. The worker's streams are incomplete, as after a gap, and later batches are
+//! applied.
+//!
+//! Dropping the worker's blocks in place would run on half-changed data, and leave the damage to
+//! other workers. Dropping all blocks would lose the hot prefixes, which engines do not announce
+//! again. An undo log would slow down every change.
+//!
+//! # Limits
+//!
+//! - A recovery takes as long as writing and loading a snapshot of the shard, and needs as much
+//!   memory. Meanwhile the shard's changes wait, and matches of its workers are too short.
+//! - The journal is lost, so `explain` does not know earlier removals.
+//! - If the copy fails its checks, all workers of the shard lose their blocks.
+//! - After three panics, a stream's blocks are refused until its engine restarts. The count is part
+//!   of snapshots and digests.
+//! - If a command panics on one replica only, that replica has fewer blocks than its peers until a
+//!   comparison of digests makes it copy the shard.
 
 use super::Index;
 use super::apply::apply_at_once;

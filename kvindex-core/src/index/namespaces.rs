@@ -4,6 +4,14 @@
 //! Engines choose adapter names freely, so a namespace exists only while an owner uses it, and each
 //! worker may use a limited number. The limits are per worker, so that the effect of a command
 //! never depends on another worker. Numbers of freed namespaces are reused.
+//!
+//! A limit for each tenant would depend on the order in which the shards apply their commands, so
+//! nodes could differ. With a limit for each stream, one engine with several ranks could exceed the
+//! number of block sizes that a query hashes for, and so fail its model's queries.
+//!
+//! The command that ends a namespace's last use also frees it. Freeing only at the limit would make
+//! one stored block wait for a search through all namespaces. Imports do not check the limit,
+//! because a node must be able to hold what another node holds.
 
 use hashbrown::HashTable;
 use smallvec::{SmallVec, smallvec};

@@ -1,5 +1,9 @@
 //! Counts the blocks of a stream that are *unplaced*: the index does not know their position in a
 //! prompt, so they match no query by tokens.
+//!
+//! The index decides after each batch whether most of a stream's blocks are unplaced, and keeps the
+//! result in the stream's stamp. So replicas agree, embedders get it too, and a query only reads a
+//! flag.
 
 use super::Index;
 use super::workers::groups::Required;

@@ -1,5 +1,9 @@
 //! Checks whether an engine hashes as its hash profile (algorithm, seed and release) predicts, by
 //! recomputing the hashes of a `BlockStored` event.
+//!
+//! Only the first blocks of a prompt can be compared. An event below a parent has 64 bits of the
+//! parent's digest, and the chain needs all of it. A block with two possible pickles never proves a
+//! difference. `HashProfile::compare` lists the other events that are skipped.
 
 use super::vllm::{Key, mirror_hash};
 use super::{Digest, HashProfile, KeyForm, MirrorPrompt, SglangFormat, SglangProfile, VllmProfile};

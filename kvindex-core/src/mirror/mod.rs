@@ -5,6 +5,25 @@
 //! own hashes from the tokens in events, for which the engine's seed, algorithm and release are
 //! irrelevant (see [`SequenceHash`](crate::SequenceHash)).
 //!
+//! Answering queries by these hashes would be exact even where tokens are ambiguous. But they cost
+//! many times as much as the index's own, and every match would be 0 if a release hashed
+//! differently from its profile. kvindex uses them only for the keys of pools, for prefix recovery,
+//! and for the check of a hash profile, whose comparison is in `compare.rs`.
+//!
+//! # Limits
+//!
+//! - **Pickle depends on object identity.** vLLM's `sha256` and `xxhash` hash Python's pickle, so a
+//!   block that contains the same image twice has two possible hashes. `RepeatedItems` selects one.
+//!   The CBOR algorithms do not have this problem.
+//! - **Seeds can be random.** Without `PYTHONHASHSEED`, each vLLM process has a random first hash:
+//!   before 0.29 with any algorithm, and from then on with `xxhash` and `xxhash_cbor`. A profile
+//!   without a seed is rejected there.
+//! - **The LoRA path** is part of the hash from vLLM 0.31 on, but not of the events.
+//! - **No test vector** covers SGLang's token ids above 32 bits, or prompt embeddings before vLLM
+//!   0.31. These follow the engines' source code.
+//!
+//! # Example
+//!
 //! ```
 //! use kvindex_core::engine::Release;
 //! use kvindex_core::internal::mirror::{HashProfile, MirrorPrompt};

@@ -31,6 +31,16 @@
 //! The steps are [`GroupReader::usable_blocks`], [`Need::served_lengths`], [`Matcher::hits`] and
 //! [`longest_of_lanes`].
 //!
+//! # One matcher
+//!
+//! The same code matches hybrid models, tiers that store chunks, and the streams that must be
+//! matched alone, with one bit for each of their tiers. A second matcher for those rare cases would
+//! be a second implementation of vLLM's rule. Streams with the same layout share their masks, so an
+//! engine that announces other groups does not slow down the rest.
+//!
+//! Matching streams one by one, in the order of their full-attention prefix, could stop when the
+//! best are certain. But a scheduler needs the lengths of all streams.
+//!
 //! # Cost
 //!
 //! Each `x` above is one bit of a 64-bit word. That bit, a [lane](Lanes), stands for one tier of
@@ -38,6 +48,10 @@
 //! [`HeldRanges`], so steps 2 to 4 take time only where a row changes. Step 1 reads each segment
 //! (blocks with the same holders) of the prompt's path through the tree once for each group, and
 //! only up to the longest length that the earlier groups serve.
+//!
+//! If the groups have different block sizes, each large block is about two segments, so a long
+//! match costs more than that of a plain model. The matcher also costs several times as much for a
+//! word as the tree's own measurement, which is why the tree measures plain models.
 
 use super::group_reader::{ChunkGuess, GroupReader, HeldSource};
 use super::held_ranges::{HeldRanges, LaneLength, lcm, round_down};

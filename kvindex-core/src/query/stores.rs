@@ -19,6 +19,18 @@
 //! Parts of a prompt are joined only for writers whose match length is read directly from the
 //! prefix tree, and never in a query by engine hashes. Any other writer, such as a hybrid model's,
 //! contributes only the prefix that it wrote starting at token 0.
+//!
+//! # Why a store is a name
+//!
+//! A store is a name that workers have in common. If it were a worker of its own, one batch would
+//! change two shards, and so two logs. The price is that a query measures each shard twice. Equal
+//! paths do not identify a store, because two machines can have the same path on their own disks.
+//!
+//! Only the external tier, which announces no removals, can be shared: one engine's removal would
+//! say nothing about the copies of others. vLLM's medium `STORAGE` maps to that tier, because its
+//! events do not tell a folder from a disk with removals. Learning that from the first removal
+//! would need more replicated state, and a large disk announces none for days. Blocks do not expire
+//! either, because only the operator's cleaning job knows their lifetime.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, Range};

@@ -1,4 +1,7 @@
 //! Replaces files atomically and creates folders, both durably and [private](super::private_files).
+//!
+//! `tempfile`'s `persist` would not do: it syncs neither the file nor its folder, and each crash
+//! would leave another temporary file.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};

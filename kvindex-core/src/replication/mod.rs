@@ -23,8 +23,8 @@
 //! order. Every node runs all shards, and so holds the whole index. A node's answer to a query can
 //! be stale; call [`ReplicatedIndex::barrier`] first if it must include all acknowledged changes.
 //!
-//! A shard applies no entries while it writes a snapshot, about 40 ns for each block that a worker
-//! holds. Queries continue. More shards make this pause shorter.
+//! A shard applies no entries while it writes a snapshot, for a time proportional to the blocks
+//! that its workers hold. Queries continue. More shards make this pause shorter.
 //!
 //! # What your program supplies
 //!

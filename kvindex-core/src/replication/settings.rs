@@ -40,7 +40,7 @@ pub struct RaftSettings {
     /// Minimum growth of the log since the last snapshot, in bytes, that triggers the next one.
     pub snapshot_after: u64,
     /// A snapshot is exported in pieces, each with this many entries of the KV-cache index. The
-    /// shard applies no log entries while a piece is exported, which takes 40 ns per index entry.
+    /// shard applies no log entries while a piece is exported.
     pub piece_entries: usize,
     /// Number of entries kept in the log although a snapshot contains them, for followers that are
     /// only slightly behind.

@@ -23,6 +23,27 @@
 //!
 //! Entries on tiers for which the engine sends no removal events are divided among the shards
 //! separately, and evicted first. Other entries are evicted only when none of these remain.
+//!
+//! # Why the division is max-min fair
+//!
+//! A division in proportion to the entries would change while it is carried out. If shard 0 has
+//! evicted and shard 1 is slow, each further round would take more from shard 0. An equal part of
+//! the cap for each shard would leave most of it unused if one worker is large, or if there are
+//! fewer workers than shards. The price is that the shards with the most entries per stream lose
+//! blocks first, although another shard may have older ones.
+//!
+//! Tenants are compared in bytes, because workers that hold the same prefix have many entries but
+//! need little memory. With shares in entries, the fleet that shares most would lose blocks first.
+//!
+//! # In a cluster
+//!
+//! The node that is above its cap computes the division, and sends each shard's limit to that
+//! shard's leader. The leaders cannot compute it, because bytes differ between nodes. One leader
+//! for all plans would stop all evictions when its own shard has no quorum.
+//!
+//! A shard without a leader keeps its part of the excess, and does not grow meanwhile. If the
+//! others evicted in its place, each election would cost blocks that fit. If two nodes disagree
+//! about a tenant's bytes per entry, the tenant is reduced to the lower of its limits.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

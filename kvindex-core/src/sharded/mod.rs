@@ -472,8 +472,7 @@ impl KvIndex {
     /// Returns a snapshot of these workers for [`import`](Self::import): their descriptions, their
     /// streams' positions, and all their blocks. Skips unknown workers.
     ///
-    /// O(exported entries). Changes of a shard wait while its workers are read, about 40 ns an
-    /// entry; queries do not.
+    /// O(exported entries). Changes of a shard wait while its workers are read; queries do not.
     ///
     /// # Examples
     /// ```

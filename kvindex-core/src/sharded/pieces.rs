@@ -19,7 +19,7 @@ pub struct ExportedPiece {
 
 impl IndexInternals<'_> {
     /// Exports the streams of a shard that follow `after`: up to `max_entries` entries, but at
-    /// least one stream. Blocks writes to the shard for about 40 ns per entry, but not queries.
+    /// least one stream. Blocks writes to the shard for O(exported entries), but not queries.
     ///
     /// # Panics
     /// Panics if the shard does not exist.

@@ -4,6 +4,13 @@
 //! write lock for a bounded amount of work, about a thousand blocks, across as many commands as
 //! fit. A busy writer may reacquire the lock before a waiting query wakes up; `parking_lot` hands
 //! the lock to such queries within about 1 ms.
+//!
+//! Other writers wait at a second lock, because a writer that waits at the index's lock blocks all
+//! later queries. Long readers hold that second lock for the same reason: snapshots, digests and
+//! the planning of evictions.
+//!
+//! A lock that lets queries run beside the writer would save their wait for a step. But it would
+//! protect only the runs and their holders, and queries also read workers, streams and copies.
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;

@@ -4,6 +4,23 @@
 //! A block is as young as its youngest descendant. So a system prompt stays for as long as anything
 //! is stored below it, although engines announce it only once. A store event updates only the age
 //! of the run that it stores into; this module propagates ages to the prefixes, once per eviction.
+//!
+//! If a store refreshed only its run and that run's parent, the system prompt would become the
+//! oldest run. If it refreshed all ancestors, the cost of an event would grow with the depth of the
+//! tree.
+//!
+//! # Exceptions
+//!
+//! A prefix can still be evicted before a block below it:
+//!
+//! - The block is stored after the plan was made. The result is the same as if it had arrived after
+//!   the eviction.
+//! - The block has no known position. Such blocks are evicted first, in no useful order.
+//! - A tier stores chunks, prompts diverge three or more times within one chunk, and the device has
+//!   removed all of them.
+//!
+//! A hybrid model matches only up to a remaining state or window. Full-attention blocks after that
+//! stay until they are the oldest.
 
 use super::PrefixTree;
 use super::ancestors::Ancestors;

@@ -2,6 +2,11 @@
 //! that hold all of its blocks; the set may be empty. Neighbouring segments with equal sets are
 //! merged. So a chain that all owners hold is one segment, and a thousand owners with prefixes of
 //! different lengths are a thousand segments.
+//!
+//! A query intersects the sets from left to right, so its cost depends on segments, not on blocks.
+//! With a list of ranges for each owner, a query for a shared prompt would read a thousand lists.
+//! With a set for each block, it would need a set operation for each block. The price of segments
+//! is that inserting one moves those after it.
 
 use std::ops::Range;
 

@@ -1,6 +1,13 @@
 //! Blocks of a hybrid model's KV-cache groups. A group may hold only some blocks of a chain, and
 //! events may list blocks without their positions. To *place* a block is to assign it a position in
 //! the prefix tree.
+//!
+//! All groups share one chain of hashes, because the group is not part of vLLM's hash. With a
+//! namespace for each block size, events that list only some of their blocks could not be placed.
+//!
+//! An owner holds only the hash at which each of its blocks ends. Holding all hashes that a block
+//! covers would need fewer segments. But a removal could then change several runs, and a partial
+//! Mamba state would look like a whole block.
 
 use super::applier::{Applier, STEP_BUDGET};
 use crate::command::{LocatedBlock, StoredChain};

@@ -10,12 +10,44 @@
 //! A block counts as cached on the device only if the engine has reported it there. An event of
 //! another tier, such as host memory, never adds or moves a device block. A query's tokens can
 //! supply a position, but only for a block that a device event has named. SGLang's dialect is the
-//! exception: its unproven hashes become blocks that match only queries by engine hashes. Decision
-//! 0085 has the reasons.
+//! exception: its unproven hashes become blocks that match only queries by engine hashes. A caller
+//! can invent such hashes, and no removal would ever name them. So they get no position, and the
+//! engine's own store replaces them instead of adding a copy.
 //!
 //! Only the device's events decide where a device block lies. A position that rests on another
 //! tier's tokens or parent, like that of B, is *unconfirmed*: device blocks neither copy it nor
 //! use it as a parent. When the device places B, the host's copy moves there and is confirmed.
+//!
+//! The reason is that other tiers can be wrong: vllm-ascend 0.18 announces a store's blocks with
+//! wrong parents. A flag for the whole tier would also hide the positions that the tier has
+//! inherited from the device.
+//!
+//! # Blocks that come by hash alone
+//!
+//! Within one stream, an engine hash identifies one prefix for all groups and tiers. Placeholders
+//! of an offload tier and sparse window blocks have a hash but no tokens. Such a block is placed
+//! where another owner of the stream holds the same hash, now or later. `hybrid.rs` also infers the
+//! positions of some blocks between two placed ones. All other blocks are held by hash: queries by
+//! engine hash find them, matches by tokens cannot reach them, and the answer has a doubt.
+//!
+//! # Salts and images in omitted blocks
+//!
+//! An event has extra keys only for the blocks that it lists. If it leaves out the first block,
+//! which carries the salt, or a block with an image, its tokens give the chain of another prompt.
+//! So tokens alone never place a block of such an event. Its chain counts only as far as a known
+//! engine hash lies on it, and the other blocks are placed by engine hash. An event without its
+//! first block takes the salt of an event in the same batch that shares an engine hash with it.
+//!
+//! # Chunks
+//!
+//! vLLM's offloading connector can move several blocks as one chunk that is usable only as a whole,
+//! and does not announce the chunk size. Every event of such a tier has a multiple of that number
+//! of blocks. So the index uses the greatest common divisor of the events' lengths, until the
+//! worker's description or an event with tokens gives the size.
+//!
+//! Placeholder events identify a chunk by its last block alone. If the size is unknown, and the
+//! tier has not announced two consecutive blocks, a hash may stand for one block or for many. It
+//! counts as one. An answer that another size would make longer has the doubt `guessed_chunk`.
 
 use smallvec::SmallVec;
 

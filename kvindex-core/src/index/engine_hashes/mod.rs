@@ -8,6 +8,10 @@
 //! Engines store and remove each physical copy separately, so copies are counted. Two engine hashes
 //! may stand for one block, for example if an adapter name now refers to another path. The second
 //! one is an *alias*; the owner holds the block until both are removed.
+//!
+//! Nearly all counts are 1, so the tables store only positions, and a separate map stores the
+//! additional copies. Sequence hashes alone would not do, because engines remove blocks by their
+//! own hashes.
 
 mod private;
 mod shared;

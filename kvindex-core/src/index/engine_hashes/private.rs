@@ -6,6 +6,11 @@
 //! only the first position. A [`NumberTable`] indexes the columns by hash. A removed hash leaves a
 //! hole. When half of a column is holes, its hashes move to the end of the newest column, so the
 //! cost of any operation is bounded by the column size.
+//!
+//! A hash map from hash to position needs 25 bytes for each bucket, and is 44 to 88 % full. That is
+//! 28 to 57 bytes for each block. Here the table stores no keys, because the columns have them, at
+//! the price of a second read. Closing each hole at once would move hashes at every removal, so
+//! repacking occasionally is cheaper.
 
 use super::Holding;
 use crate::containers::table::NumberTable;

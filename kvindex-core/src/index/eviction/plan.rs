@@ -7,6 +7,10 @@
 //! - Within a tenant, blocks without a known position are evicted first, because only queries by
 //!   engine hash can find them. The rest follow [`eviction_order`], and each is evicted from all
 //!   selected owners together.
+//!
+//! A new leader plans from the applied state, so it names the same blocks as its predecessor's
+//! entries that are still in flight. A block that is already removed is ignored. Only if their ages
+//! differ can the two plans name different blocks, which evicts at most one round too many.
 
 use std::cmp::Reverse;
 use std::ops::Range;

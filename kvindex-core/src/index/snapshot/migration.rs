@@ -1,4 +1,4 @@
-//! Reads snapshots in the layout before version 1, which commit 3d381372 wrote.
+//! Reads snapshots in the layout before version 1.
 //!
 //! Their envelope states version 1 too, so only the body tells them apart: a stream's record has
 //! three fields fewer, and another detector of the report mode.

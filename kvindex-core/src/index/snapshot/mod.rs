@@ -10,6 +10,19 @@
 //! The import accepts every state that commands can produce. So [`check`] rejects only structural
 //! errors, and does not enforce the limits or rules of commands again. In particular, a sequence
 //! hash may occur several times.
+//!
+//! The reason is that every node can have the same snapshot. If a crafted prompt could produce a
+//! state that the import refuses, no node could start again. An import also replays commands, so
+//! `pieces.rs` says which ranks of a worker are never cut apart.
+//!
+//! # Collisions
+//!
+//! The replicated state does not include positions. It says which namespace and sequence hash each
+//! engine hash of an owner has. Queries reach only one of a hash's positions. So the match of a
+//! prompt that contains a colliding hash may be wrong, and may differ between replicas with equal
+//! digests. That costs a cache miss, within one tenant and model. A table of all sequence hashes
+//! would give equal answers, but costs memory and a lookup for every stored block, and colliding
+//! prompts would still match wrongly.
 
 mod check;
 pub(crate) mod envelope;

@@ -10,6 +10,9 @@
 //! stream [is coupled](Stream::is_coupled): it has reached the worker's namespace limit or caused a
 //! panic. A worker with such a stream is exported as a whole, even if earlier pieces already
 //! contain some of its streams.
+//!
+//! One stream is never cut. So a very large stream, or a worker that is exported as a whole, blocks
+//! its shard for longer than other pieces do.
 
 use crate::command::Command;
 use crate::ids::{DpRank, StreamId, WorkerId};

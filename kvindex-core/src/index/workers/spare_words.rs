@@ -5,6 +5,9 @@
 //! same bit in a spare word, which the sixteen streams of a word share. For example, if stream 2
 //! holds device blocks in two groups, its owners are bit 8 of word 0 and bit 8 of a spare word. A
 //! query can thus combine the groups of sixteen streams without shifting bits.
+//!
+//! A fixed range of numbers for each group would need no table of spare words. But every table that
+//! is indexed by owner number would then be as large as 64 groups of the largest fleet.
 
 use std::collections::BTreeMap;
 

@@ -9,8 +9,19 @@
 //! ```
 //!
 //! Any acknowledgement by a quorum restarts this sequence. openraft's `quorum_loss_probe_interval`
-//! begins with the silence, which turns every short stall into an election; see
-//! `docs/decisions/0089-a-leader-without-a-quorum.md`.
+//! begins with the silence, which turns every short stall into an election. In a cluster that is
+//! slow everywhere, no other leader would do better.
+//!
+//! For example, the lease is 400 ms, as in `kvindex-server` by default, and the messages of node 1
+//! of three arrive 500 ms late:
+//!
+//! 1. Its lease expires, and it sends for another 2 s without a timely response from a quorum. A
+//!    shorter stall causes no election.
+//! 2. It is silent for 1.2 s. Nodes 2 and 3 elect a leader, and the shard goes on.
+//! 3. `kvindex-server` gives the shard back only when node 1 answers promptly again.
+//!
+//! A heartbeat times out after two heartbeat intervals. A round trip between healthy nodes must
+//! take less, so a slow network needs a longer interval.
 
 use openraft::type_config::alias::InstantOf;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! A single task, the committer, writes the log one operation at a time, so a hung disk blocks just
 //! one thread, however long the hang lasts. The committer also probes the disk once a second, so
 //! that an idle node detects faults too.
+//!
+//! Before each commit, the committer checks that the log's path still leads to its open file. A
+//! separate task that writes a test file could not hold back an acknowledgement.
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;

@@ -3,6 +3,13 @@
 //! A node has one [`LogStore`] with one [`LogBackend`]. The logs of its shards queue their writes
 //! there. One task commits them together, so that all shards share one flush. The storage engine is
 //! configurable.
+//!
+//! A log on disk is always flushed before an entry is acknowledged. Acknowledging earlier would
+//! need a boot id, a mark for a clean shutdown and a second way to rejoin. After a failed write or
+//! flush, every later operation fails, because the stored state is then unknown.
+//!
+//! A checksum is verified before a version is read, so that a flipped bit is never reported as a
+//! newer format.
 
 mod backend;
 mod blocking;

@@ -4,6 +4,9 @@
 //! stored nor that the disk's cache is flushed. It stores values above 128 KiB in files that it
 //! does not flush at all. Each flush is therefore followed by `syncfs` on the directory, which
 //! covers all of this. Lost commits are detected by their numbers, see `commit_counter`.
+//!
+//! sled is not the default. It is slower than segment files, a torn write can leave it unreadable,
+//! and `syncfs` also flushes other programs' files on that file system.
 
 use bytes::Bytes;
 use futures_util::FutureExt;

@@ -8,6 +8,9 @@
 //! An entry can be decoded without earlier entries. For any input, decoding never panics, and
 //! allocates at most a constant multiple of the input's length. A flipped bit may decode to a
 //! different entry; the checksum of the log record detects that.
+//!
+//! msgpack would make the log larger. A custom bit format would make it only slightly smaller, and
+//! would be far more code.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,13 @@
 //! The cluster version selects the data formats that nodes write, and the rules by which they apply
 //! log entries. It is the newest version that all members support, so that nodes can be upgraded
-//! one at a time. See docs/decisions/0041-cluster-version.md.
+//! one at a time.
+//!
+//! Each log entry carries the version in which it was written, and is applied by that version's
+//! rules. Shards apply their logs independently, so a rule that read the cluster's current version
+//! would take effect at different entries on different nodes. Formats that ignore unknown fields
+//! would not do: an old node would skip a change silently, and rules would not be covered.
+//!
+//! "Adding a version" in `DEVELOPMENT.md` has the steps for a new format or rule.
 
 use serde::{Deserialize, Serialize};
 

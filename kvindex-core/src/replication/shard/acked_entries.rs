@@ -6,6 +6,8 @@
 //! towards commits that it no longer has, and it could vote for a leader that lacks them. It must
 //! therefore not continue under its id. openraft treats such a follower as a bug of its own: in
 //! builds with debug assertions, the healthy leader panics.
+//!
+//! Allowing a follower's log to become shorter would hide the loss of acknowledged entries.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -12,6 +12,9 @@
 //!
 //! The stored snapshot changes only in the last step, and atomically. A node that is killed earlier
 //! restarts with its old state.
+//!
+//! Importing a snapshot that is ahead, and skipping the entries in between, would put the state
+//! ahead of openraft's position. Builds, installs and restarts would then each need a special case.
 
 use futures_util::future::{Either, select};
 use openraft::ServerState;

@@ -1,4 +1,6 @@
 //! Writes a snapshot that is received in parts to a temporary file.
+//!
+//! If the sender abandons a transfer, the file stays until the shard's next transfer or a restart.
 
 use bytes::Bytes;
 use std::io;

@@ -4,6 +4,21 @@
 //! range of streams) at a time, and the log entries that are applied between two pieces are stored
 //! between them. An import replays these entries for the streams of earlier pieces. The result is
 //! the state at the log position of the last piece.
+//!
+//! The shard thus waits for one piece at a time, not for the whole export. An import skips the
+//! pieces and entries that the node has applied already, because a stream could otherwise go back
+//! in time. After an import, blocks of early pieces count as younger by the duration of the build.
+//! This can change the order of an eviction, but not an answer.
+//!
+//! A snapshot is due when the log has grown by the size of the last one, and at least by
+//! `RaftSettings::snapshot_after`. After a fixed amount of log, the total cost would grow with the
+//! square of the index. The number of log entries is no measure, because their sizes differ widely.
+//! So the log takes about as much disk space as the snapshots, and a restart replays that much.
+//!
+//! Snapshots are streamed to and from files. All checksums are verified before anything is
+//! imported. An import then decodes its file twice. The first pass collects the first blocks of all
+//! runs, so that the shard is searched for them once instead of once for each piece. The previous
+//! file stays until the new one is imported.
 
 mod files;
 pub(super) mod format;

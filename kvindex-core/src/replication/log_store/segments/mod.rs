@@ -4,6 +4,27 @@
 //! *live* until it is removed or replaced. A commit also deletes the oldest segment if that segment
 //! has no live records, or if too little of the whole log is live. The commit first copies the live
 //! records of that segment into its own frame, so an idle shard does not keep old files on disk.
+//!
+//! One sequence of files for each shard would need no copying, but one flush for each shard. A map
+//! in memory has the place of each record. It is rebuilt at the start, which reads the whole log.
+//! `frame.rs` has the byte format.
+//!
+//! # Damage
+//!
+//! Only the last frame can be torn, because each commit is flushed before the next one begins. That
+//! frame was never acknowledged, and is cut off. Everything else is reported as damage:
+//!
+//! | damage | detected by |
+//! |---|---|
+//! | wrong bytes before the last frame | its checksums, and an intact frame header after it |
+//! | a file is missing between others, or shortened | consecutive commit numbers |
+//! | the oldest file is missing | each frame names the oldest file that is needed |
+//! | the end of the log is missing | the commit number in the file `commits` |
+//! | an acknowledged last frame is damaged | the same number |
+//! | wrong bytes while the log is open | the checksum of each entry |
+//!
+//! The file `commits` is flushed only once a second. So a power failure within that second,
+//! together with damage to its commits, can pass as a torn write.
 
 mod catalog;
 mod files;
