@@ -5,6 +5,8 @@
 //!
 //! Each stream modifies only its own backlog. The stream that finds the budget exceeded computes a
 //! maximum backlog size, the *level*, and wakes the streams above it.
+//!
+//! The total can exceed the budget until the woken tasks have run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

@@ -2,6 +2,10 @@
 //! profile, queries that use engine hashes computed from it never match, and nothing else reveals
 //! the cause. So after each engine start, the hashes of the first blocks are recomputed from their
 //! events' content, and compared with the engine's.
+//!
+//! A stream whose hashes differ stays live, because its matches by tokens are still correct. The
+//! check does not search for the right profile: that would find the algorithm but not a seed, and
+//! would hide a wrong registration that clients rely on. Pushed events are not checked.
 
 use kvindex_core::internal::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
 use kvindex_core::{BlockStored, EventBatch, KvEvent, StreamId};

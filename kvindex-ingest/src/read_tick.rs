@@ -3,8 +3,7 @@
 //!
 //! An engine publishes a small batch for each step, about 30 a second. Applying one takes less time
 //! than the wake-ups and the log entry around it. So a stream with a new batch waits for the next
-//! tick, and each shard then writes one entry for all its streams
-//! (docs/decisions/0081-a-tick-for-ingest.md).
+//! tick, and each shard then writes one entry for all its streams.
 //!
 //! Ticks are scheduled on demand, not by a periodic timer. For example, with an interval of 50 ms:
 //!
@@ -13,6 +12,20 @@
 //! | 1,000 ms | 1,000 ms | the last tick was long ago |
 //! | 1,010 ms, 1,040 ms | 1,050 ms | that is one interval after the last tick |
 //! | 1,200 ms | 1,200 ms | the last tick was long ago |
+//!
+//! The interval is 5 ms for each further stream, and 50 ms at most. With a fixed interval, two
+//! engines would wait 50 ms to save nothing. With 1 ms for each stream, eight engines would cost a
+//! cluster nearly as much as 64. There is no setting, because the number of streams decides it
+//! better than an operator can. The price is that an event becomes visible, and a closed connection
+//! is noticed, up to one interval later.
+//!
+//! A stream yields once before it proposes, so that the threads finish the reads of a tick first.
+//! Otherwise a tick would be split into several log entries. A stream that would fill its socket's
+//! queue does not wait for the tick, and neither does a replay.
+//!
+//! A tick only for proposals would not help followers, whose streams propose nothing and would
+//! still wake for each batch. libzmq's own thread does wake for each message. Reading its TCP
+//! sockets only on the tick would need a fork of libzmq.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

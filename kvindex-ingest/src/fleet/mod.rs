@@ -1,5 +1,21 @@
 //! [`FleetIndex`]: an index, the streams that feed it, its memory cap and the trust of its matches,
 //! as one type.
+//!
+//! It returns no match without its trust, and does not hand out its index, because a dead engine's
+//! blocks would look exact there. Trust cannot be evaluated in `kvindex-core`, which has no
+//! connection and no clock. An engine that hangs with an open connection stays live, because
+//! engines send no heartbeat. Its cache does not change then, so its matches stay true.
+//!
+//! There is a memory cap by default, because an index with disk tiers would grow until the process
+//! is killed. Eviction has a thread of its own, so that it blocks no thread of the embedder's
+//! runtime (`capped.rs`). Streams apply nothing meanwhile, so fast engines cannot outrun the cap.
+//!
+//! Additions and removals run as tasks, one at a time, so a caller that leaves cannot leave an
+//! engine half added. *Ready* means that nothing more can be fetched, not that a stream is live.
+//! Otherwise a new engine without requests, or one that has lost its first batches, would never be
+//! ready.
+//!
+//! The index has one shard, so one core applies the events of all engines.
 
 mod capped;
 mod config;

@@ -15,8 +15,8 @@
 //! While a request stores a block, the engine keeps the request's whole prefix cached, so the
 //! inserted store event is correct at that position in the log. That is true only on the device,
 //! and only for full attention. An old or wrong sample is harmless, because a chain is used only
-//! after the engine has announced one of its hashes. Decision 0085 lists the variants that are not
-//! safe.
+//! after the engine has announced one of its hashes. The inserted store means "at least one copy",
+//! and never adds a further one.
 //!
 //! SGLang's router sends engine hashes in place of tokens. Those are sampled as they are, and their
 //! blocks are inserted without tokens. The engine's event then proves only the last of them, so the
@@ -28,6 +28,30 @@
 //!
 //! Samples and chains are not part of the index. Replicas receive the inserted stores through the
 //! log.
+//!
+//! Only a shard's leader inserts, and a router may query any node. So nodes send each other the
+//! hashes of their samples, but never token ids. A sample helps only if it reaches the leader
+//! before the engine's store does, and a lost or late one only delays recovery. The stream stays
+//! partial, because recovery proves that blocks are present, never that none is missing.
+//!
+//! # Variants that make a match too long
+//!
+//! Each has a test in `recovery_test.rs`.
+//!
+//! 1. A query finds a waiting orphan, and its prefix is committed some batches later. A removal can
+//!    come between, and the false block is then never removed.
+//! 2. The same without a delay. With offloading, vLLM can evict a parent before its child.
+//! 3. Any held descendant counts as proof. That fails for the same reason.
+//! 4. A block of any tier or group counts as proof. Such blocks outlive the device's prefix.
+//! 5. Window and Mamba groups are filled too. They keep only some blocks.
+//! 6. The inserted store counts as a further copy. One removal then does not remove the block.
+//! 7. A model with only a sliding window is recovered. A running request frees its early blocks.
+//!
+//! Events show the last case only from vLLM 0.22 on. For earlier releases, a recovered match has
+//! the doubt `assumed_full_attention`, unless the worker's groups are registered.
+//!
+//! Recognising an orphan by its tokens would also serve engines with unknown seeds. But it guesses
+//! wrongly if the same document follows different system prompts.
 
 mod chain;
 #[cfg(test)]

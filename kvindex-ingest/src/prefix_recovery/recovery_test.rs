@@ -256,7 +256,7 @@ fn chains_of_another_node_are_used() {
     assert_eq!(leader.matched(&request), 3);
 }
 
-/// The variants of decision 0085. Each of them would make a match too long.
+/// The variants that the module's header lists. Each of them would make a match too long.
 mod unsafe_variants {
     use super::*;
 

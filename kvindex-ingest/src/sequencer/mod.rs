@@ -23,6 +23,28 @@
 //! nothing: a restarted engine may have sent that many batches unnoticed. The generation counts as
 //! unchanged only if too little time has passed for a restarted engine to reach that number.
 //!
+//! # A reconnect without a replay socket
+//!
+//! Without a reply, only the next batch can decide:
+//!
+//! | received since the reconnect | the engine | earlier blocks |
+//! |---|---|---|
+//! | nothing | may have restarted | stay, and are suspect |
+//! | a lower number than expected | restarted | are dropped |
+//! | the expected number, out of reach of a restarted engine | is the same process | stay |
+//! | the expected number, otherwise | may have restarted | are dropped |
+//! | a higher number, out of reach of a restarted engine | lost batches | follow the gap policy |
+//! | a higher number, otherwise | may have restarted | are dropped |
+//!
+//! "Out of reach" assumes that an engine publishes at most one batch in a millisecond. For example,
+//! if its last batch came 2 s ago, a restarted engine cannot have reached number 50,000. A resumed
+//! stream counts that time from the last applied batch, and always accepts the expected number.
+//!
+//! An engine's last batches may still be unread when it disconnects. If they are read before the
+//! reconnect, they verify nothing, and may be mistaken for a restart or a gap. If they are read
+//! afterwards, they count for the new connection. Without a replay socket, old blocks can then stay
+//! live until the restarted engine publishes.
+//!
 //! # States
 //!
 //! Three enums change independently, because connection events, live batches and replays use

@@ -1,6 +1,10 @@
 //! Evaluates replays, in which the engine resends its recent batches. They return missing batches,
 //! or reveal a loss or an engine restart, which begins a new *generation*. Live batches are *held
 //! back* while a replay runs.
+//!
+//! A replay starts at the last applied batch, not after it, because that batch's digest proves the
+//! generation. A replay from 0 would prove it too, but would request the engine's whole buffer
+//! after each network interruption.
 
 use kvindex_core::BatchSeq;
 

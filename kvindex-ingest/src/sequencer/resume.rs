@@ -13,6 +13,10 @@
 //!     a replay does not begin with that batch
 //!     there is no replay socket, and the numbers jump otherwise, or stay below the last applied one for too long
 //! ```
+//!
+//! A restart is missed if no node was listening, the engine has no replay socket, and the first
+//! received batch has exactly the next number. With a replay socket, the same can happen if two
+//! replays in a row fail.
 
 use std::cmp::Ordering;
 

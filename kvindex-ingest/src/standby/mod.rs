@@ -4,6 +4,10 @@
 //! stream, a sequencer reads the backlog. On *standby* the batches are only kept, so that none is
 //! lost if this node becomes the leader. Like the sequencer, this module uses no clock and no
 //! sockets.
+//!
+//! A new leader that subscribed only then would need the replay socket, and would lose the batches
+//! that have left the engine's buffer. All streams of a failed node would also request replays at
+//! once. Backlogs are not written to disk, because the log has their batches a moment later.
 
 mod backlog;
 mod probe;

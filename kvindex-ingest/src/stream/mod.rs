@@ -2,6 +2,16 @@
 //! sequence them, and propose the resulting commands to the index. Only a *led* stream sequences
 //! and proposes; a stream on *standby* just buffers. Streams share only the memory budget and the
 //! read tick, which aligns their socket reads.
+//!
+//! The task has two interfaces: `EngineLink` to the engine, and `CommandSink` to the index. So a
+//! node, an embedder and the simulation run the same loop. The task keeps receiving into its
+//! backlog during a proposal. Orders to lead, stand by or stop are executed between two proposals.
+//!
+//! In a cluster, the streams of a shard take turns at its log. The stream whose turn it is also
+//! proposes the commands of those that wait, and a failure rejects all of them.
+//!
+//! A call that hangs inside libzmq blocks a thread of the runtime, and nothing replaces that
+//! thread. Streams whose task has not run for 3 s are suspect.
 
 mod after_panic;
 mod effects;

@@ -30,6 +30,29 @@
 //! | *incomplete*: coverage is `Incomplete` | `Partial`, usually until the engine restarts |
 //! | otherwise | `Live` |
 //!
+//! # On a follower
+//!
+//! The same rules apply on a node that does not lead the stream, with that node's own connection to
+//! the engine. A batch waits there until the log has delivered it, also if it was dropped from a
+//! full backlog. A former leader with uncommitted batches is behind until the index has them, or a
+//! replay shows that nothing is missing.
+//!
+//! Whenever a node connects to an engine, it needs proof that the index still describes the running
+//! process. Any one of these verifies the generation, until that connection ends:
+//!
+//! 1. The engine has published on this connection.
+//! 2. The engine has replayed the index's last batch, with the same number and digest, and nothing
+//!    after it. A follower asks for this at once, and applies nothing from the reply.
+//! 3. The log has delivered a batch after the node had been connected, caught up and not cut off
+//!    for 8 s. This proof is wrong in one case: an engine without a replay socket restarts while
+//!    its batches are held back across a change of leaders.
+//! 4. The node has led the stream until now, and it was live and verified.
+//!
+//! A new leader accepts only the first two proofs. So without a replay socket, its stream is
+//! suspect until the engine publishes, even if it was live on that node before.
+//!
+//! # Inlining
+//!
 //! These functions are `#[inline]` because a node evaluates every stream of a model for some
 //! queries.
 

@@ -1,13 +1,55 @@
 //! Keeps the memory that libzmq holds within the byte budget. libzmq limits a queue in messages,
 //! not in bytes, and does not limit the parts of one message. It also reads while the socket's
-//! reader is busy, so the check has a thread of its own. The design and its limits are in
-//! `docs/decisions/0034-memory-in-libzmq.md`.
+//! reader is busy, so the check has a thread of its own.
 //!
 //! ```text
 //!   held = bytes that libzmq read from a connection − bytes that it delivered + its overhead for small parts
 //!   all sockets hold more than the limit        ▶ close the connections that hold most; complete messages stay
 //!   all sockets hold more than twice the limit  ▶ also discard the unread messages of the sockets that hold most
 //! ```
+//!
+//! The limit is what the backlogs leave of the budget, and at least 65 MiB. The backlogs do not
+//! shrink for libzmq, because one engine must not make the others lose batches. A closed connection
+//! is handled like any disconnect, and a replay returns the missing batches. Without the second
+//! limit, a peer could add to its queue at every reconnect while the reader is busy.
+//!
+//! # How bytes are counted
+//!
+//! libzmq does not report how much it holds, so the watchdog counts from outside:
+//!
+//! | quantity | source |
+//! |---|---|
+//! | bytes read, TCP | `TCP_INFO`, less the bytes still in the kernel's buffer |
+//! | bytes read, Unix sockets | `SO_PEEK_OFF`, which each read lowers |
+//! | bytes delivered | the sizes of the frames, with their headers |
+//! | the handshake, whose properties libzmq keeps | counts until the connection ends |
+//! | dropped bytes (heartbeats, other topics) | count until a message follows an empty queue |
+//! | overhead of small parts | page faults of libzmq's threads that the bytes do not explain |
+//!
+//! The process's resident memory would not do for the overhead. It also grows with the index and
+//! with decoding, so valid streams would be closed. Smaller queues and frames would refuse valid
+//! batches, and would not limit the parts of a message. A ZMTP client in this crate, or a relay in
+//! front of libzmq, would be exact, but would be a second implementation of the engines' protocol.
+//!
+//! # Limits
+//!
+//! - Counting needs Linux with `/proc`. Other systems, and sandboxes that lack `TCP_INFO` or page
+//!   fault counts, count nothing or only a part.
+//! - The limit is enforced by sampling. Data that arrives until the next check exceeds it.
+//! - Heavy valid traffic or transparent huge pages can hide the overhead of small parts. The bytes
+//!   on the wire still count, but empty parts need 32 times as much memory.
+//! - The kernel's socket buffers, each connection's fixed buffers and the batch that is being
+//!   decoded are not counted. The properties of a handshake count once, but libzmq stores them
+//!   twice.
+//! - Each stream queues up to nine batches while its reader is busy. If these exceed the limit
+//!   together, connections of valid engines are closed too. Without a replay socket, that loses
+//!   batches.
+//! - A publisher that sends ZeroMQ heartbeats can abort the process; see `QUEUED_MESSAGES`.
+//! - libzmq accepts a connection to a bound endpoint before kvindex can count it, so a fast flood
+//!   can exceed the limit on connections for a moment.
+//! - An engine can exceed the limit again at every reconnect, which costs CPU time. With empty
+//!   parts, or with connections that end between two checks, it also raises the peak, because
+//!   reused memory causes no page faults.
 
 mod context;
 mod kernel;
