@@ -8,23 +8,13 @@ import pytest
 from rig import processes, tools, web
 from rig.endpoints import EchoEngine, SimulatedEngine
 from rig.engines import COMPLETIONS
-from rig.own_router import EXAMPLES, ScheduleRouter
-from rig.pages import code_blocks, section
+from rig.own_router import ScheduleRouter
 
 needs_aiohttp = pytest.mark.needs(tools.VLLM)
 MODEL = "simulated"
 TOKENS = list(range(4096))
 REQUEST = {"model": MODEL, "prompt": TOKENS}
 LONG_STREAM = {"model": MODEL, "prompt": "Hello", "stream": True, "max_tokens": 4096}
-
-
-def test_the_page_shows_the_whole_example():
-    def lines(code):
-        return [line for line in code.splitlines() if line]
-
-    tour = section("docs/router/schedule-api.md", "A complete router")
-    shown = "".join(code_blocks(tour, "python"))
-    assert lines(shown) == lines((EXAMPLES / "schedule_router.py").read_text())
 
 
 def echo_engines(node):

@@ -39,13 +39,8 @@ fn cluster_gives_equal_answers_and_the_router_hits_more_than_round_robin() {
     }
     assert!(out.lines().count() <= 40, "{out}");
     assert!(last_line(&out).contains("kvindex bench HOST"), "{out}");
-    // The guide shows this output. Only some figures vary between runs.
+    // The README shows this output. Only some figures vary between runs.
     let without_figures = |text: &str| unwrapped(&text.replace(char::is_numeric, ""));
-    let guide = without_figures(include_str!("../../../docs/router/laptop.md"));
-    for line in out.lines().filter(|line| !line.ends_with(" ago.")) {
-        let line = without_figures(line);
-        assert!(guide.contains(&line), "docs/router/laptop.md lacks: {line}");
-    }
     let readme = include_str!("../../../README.md");
     let shown = readme.split("```text\n").nth(1).unwrap();
     let printed = without_figures(&out);

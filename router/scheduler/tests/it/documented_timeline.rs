@@ -1,4 +1,4 @@
-//! Runs the queue's example of `docs/router/routing.md`, and compares it with the table on that
+//! Runs the queue's example of `docs/router/queue.md`, and compares it with the table on that
 //! page.
 
 use kvindex_scheduler::DEFAULT_QUEUE_TIMEOUT;
@@ -82,10 +82,10 @@ fn timeline_has_the_schedulers_numbers() {
         format!("| {} |", cells.join(" | "))
     });
     let table = rows.into_iter().collect::<Vec<_>>().join("\n");
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/router/routing.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/router/queue.md");
     let page = std::fs::read_to_string(path).expect("the page is in the repository");
     assert!(
         page.contains(&table),
-        "put these rows into docs/router/routing.md, and update its text and picture:\n{table}"
+        "put these rows into docs/router/queue.md, and update its text and picture:\n{table}"
     );
 }
