@@ -41,7 +41,7 @@ use quick_cache::sync::Cache;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -90,6 +90,8 @@ pub(crate) struct ModelAnswer {
 pub(crate) struct ModelCatalog {
     fleet: Arc<Fleet>,
     public: Arc<ReadingSlot<PublicReading>>,
+    /// The result of [`Self::engines_need_key`], once an engine has answered.
+    need_key: OnceLock<bool>,
     /// Per-credential lists, keyed by the credential's hash.
     private: Cache<u64, PrivateList, ByListBytes>,
     hasher: RandomState,
@@ -191,6 +193,7 @@ impl ModelCatalog {
         Arc::new(Self {
             fleet,
             public: Arc::default(),
+            need_key: OnceLock::new(),
             private: Cache::with_weighter(MAX_CREDENTIALS, MAX_PRIVATE_BYTES as u64, ByListBytes),
             hasher: RandomState::new(),
             accepted_calls: Allowance::default(),
@@ -218,6 +221,20 @@ impl ModelCatalog {
             return public.list.answer(query);
         }
         self.private_list(&public, &credential).await.answer(query)
+    }
+
+    /// Returns true if all engines that answer refuse to list their models without a credential.
+    /// The first answer is kept, so that later requests wait for no engine.
+    pub(crate) async fn engines_need_key(self: &Arc<Self>) -> bool {
+        if let Some(need_key) = self.need_key.get() {
+            return *need_key;
+        }
+        match self.public_reading().await {
+            Ok(public) if !public.replies.is_empty() => *self
+                .need_key
+                .get_or_init(|| public.replies.iter().all(EngineReply::is_denial)),
+            _ => false,
+        }
     }
 
     /// Returns true if some engines require a credential to list their models, and a query with the

@@ -141,13 +141,18 @@ impl Callers {
                 if self.is_known(caller.key) {
                     self.keys.insert(caller.key, KeyState::Known);
                 }
-                if !self.are_checked.swap(true, Ordering::Relaxed) {
-                    tracing::info!(
-                        "an engine refused a credential; new credentials are routed by load until accepted"
-                    );
-                }
+                self.record_check();
             }
             _ => {}
+        }
+    }
+
+    /// Records that the engines check credentials.
+    pub(crate) fn record_check(&self) {
+        if !self.are_checked.swap(true, Ordering::Relaxed) {
+            tracing::info!(
+                "an engine refused a credential; new credentials are routed by load until accepted"
+            );
         }
     }
 }

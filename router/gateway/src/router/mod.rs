@@ -12,8 +12,8 @@ mod retries;
 mod upload;
 
 use axum::extract::{Request, State};
-use axum::http::header;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -232,6 +232,16 @@ impl Router {
         tasks
     }
 
+    /// Returns true if the engines need a key, and do not accept the one in `headers`.
+    async fn lacks_key(&self, headers: &HeaderMap) -> bool {
+        let callers = &self.pipeline.callers;
+        if self.models.engines_need_key().await {
+            callers.record_check();
+        }
+        callers.lacks_accepted_key(headers, &self.options.gateway.probe_key)
+            && !self.models.accepts_credential(headers).await
+    }
+
     async fn handle(
         &self,
         request: Request,
@@ -243,12 +253,8 @@ impl Router {
         let author = self.header_author();
         let flow = request_flow(&headers, author);
         let body = accept_body(body, flow, downstream.lease).await?;
-        let engine_key = &self.options.gateway.probe_key;
-        if paths::is_unprotected(parts.uri.path())
-            && self.pipeline.callers.lacks_accepted_key(&headers, engine_key)
-            // Boxed, because few requests need it.
-            && !Box::pin(self.models.accepts_credential(&headers)).await
-        {
+        // Boxed, because few requests need it.
+        if paths::is_unprotected(parts.uri.path()) && Box::pin(self.lacks_key(&headers)).await {
             return Err(paths::key_not_accepted());
         }
         paths::settle_content_type(parts.uri.path(), &mut headers);

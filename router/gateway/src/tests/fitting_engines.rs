@@ -370,8 +370,8 @@ async fn routes_that_engines_leave_unprotected_need_a_key() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn wrong_key_of_one_client_closes_no_route_for_others() {
+/// Starts a router without a key of its own, whose engines list their models only for [`KEY`].
+async fn start_with_keyed_engines() -> Rig {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     for worker in &rig.engines {
         worker.engine.answer_with(MODELS, |request| {
@@ -383,6 +383,24 @@ async fn wrong_key_of_one_client_closes_no_route_for_others() {
             std::future::ready((status, Json(json!({"data": [{"id": "m"}]}))).into_response())
         });
     }
+    rig
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unprotected_routes_need_a_key_from_the_first_request_on() {
+    let rig = start_with_keyed_engines().await;
+    let request = prompt("a");
+    for path in ["/tokenize", "/detokenize", "/pooling", "/classify"] {
+        assert_eq!(rig.post_to(path, &[], &request).await.status, 401, "{path}");
+    }
+    let headers = [("authorization", KEY)];
+    let reply = rig.post_to("/tokenize", &headers, &request).await;
+    assert_eq!(reply.status, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_key_of_one_client_closes_no_route_for_others() {
+    let rig = start_with_keyed_engines().await;
     let request = prompt("a");
     assert_eq!(rig.post(WRONG_KEY, &request).await.status, 401);
     for (key, status) in [(KEY, 200), (WRONG_KEY, 401)] {
