@@ -1,4 +1,7 @@
 //! Watches of one node, and a watch that continues at another node when one ends, fails or stalls.
+//!
+//! The pause before the next watch depends on how long the last one has worked, so it does not come
+//! from a backoff library. The jitter of `backon` could also double a pause.
 
 use std::fmt;
 use std::pin::Pin;

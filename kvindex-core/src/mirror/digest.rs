@@ -1,5 +1,7 @@
 //! An engine's full block hash. Engines chain blocks by the full digest, not by the 64 bits in
 //! events.
+//!
+//! The crate `hex` is not used here or elsewhere, because it would replace only a few lines.
 
 use std::fmt;
 

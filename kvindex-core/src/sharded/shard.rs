@@ -11,6 +11,9 @@
 //!
 //! A lock that lets queries run beside the writer would save their wait for a step. But it would
 //! protect only the runs and their holders, and queries also read workers, streams and copies.
+//!
+//! Handing the lock to waiting queries after every step would shorten their wait, but a few busy
+//! query threads would then take much of the writer's throughput.
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;

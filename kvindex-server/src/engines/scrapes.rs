@@ -12,6 +12,9 @@
 //! need a protocol to resume. Scrapes are not in the log, because they are worthless after seconds,
 //! and would be most of an idle cluster's entries.
 //!
+//! More frequent scrapes would gain little, because a scheduler knows its callers' requests without
+//! them.
+//!
 //! A scrape travels with its age, which counts from the start of the call. So a delayed reply
 //! cannot look newer than it is.
 //!

@@ -1,6 +1,9 @@
 //! Workers listed in the configuration file. One task registers and removes them, at start and
 //! whenever the list changes, so that two lists are never applied at the same time. A failed change
 //! does not block the others, and is retried until it succeeds or the file changes.
+//!
+//! The pause between attempts depends on the kind of failure, and begins anew when the list
+//! changes, so it does not come from a backoff library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,6 +3,8 @@
 //!
 //! With the feature `server`, the messages of the public API also get JSON (serde) and OpenAPI
 //! (utoipa) support, so that gRPC and HTTP share one definition.
+//!
+//! The files are compiled by `protox`, which is written in Rust, so contributors need no `protoc`.
 
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};

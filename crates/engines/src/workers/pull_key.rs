@@ -26,6 +26,9 @@
 //!
 //! The label, and the flags that discovery reads for these properties, can go once vLLM reports a
 //! digest of its loaded weights and the address of its peer tier.
+//!
+//! A shared store is divided by the same properties, but needs no label or commit. A wrong match
+//! there costs only time, because the engine decides what it loads.
 
 use kvindex_core::DpRank;
 use kvindex_net::Host;

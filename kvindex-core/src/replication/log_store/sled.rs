@@ -7,6 +7,9 @@
 //!
 //! sled is not the default. It is slower than segment files, a torn write can leave it unreadable,
 //! and `syncfs` also flushes other programs' files on that file system.
+//!
+//! Unlike with segment files, a torn write is not logged, and a lack of file descriptors can stop
+//! the node.
 
 use bytes::Bytes;
 use futures_util::FutureExt;

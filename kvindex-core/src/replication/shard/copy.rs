@@ -15,6 +15,9 @@
 //!
 //! Importing a snapshot that is ahead, and skipping the entries in between, would put the state
 //! ahead of openraft's position. Builds, installs and restarts would then each need a special case.
+//!
+//! openraft's queue of entries to apply is bounded. Under load it fills up during a copy, and the
+//! replica then also stops acknowledging entries until the copy ends.
 
 use futures_util::future::{Either, select};
 use openraft::ServerState;

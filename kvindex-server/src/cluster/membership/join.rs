@@ -15,6 +15,9 @@
 //!
 //! Both sides of a join are here: `join` asks, and `accept_join` answers. Afterwards, a member
 //! announces a new address with `announce_address`, and notices its removal in `watch_membership`.
+//!
+//! The retries are plain loops with a fixed pause. With `backon` they would be as long, and would
+//! return an error that cannot occur.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,6 +14,9 @@
 //! A stream whose commands are not committed returns to standby, and keeps them in its backlog. The
 //! leader commits another empty entry, and leads the stream again. If the failed proposal was
 //! committed after all, the index drops the duplicates by generation and number.
+//!
+//! A failed subscription is retried, and never rolls back the worker's registration. So the
+//! register call first checks that its node can bind the worker's endpoints.
 
 use bytes::Bytes;
 use parking_lot::Mutex;

@@ -31,9 +31,9 @@
 //! | `/generate` | `meta_info.cached_tokens` | | always |
 //!
 //! A streamed chat or completion has a usage only with `"stream_options": {"include_usage": true}`,
-//! which picker and router do not add. In Messages, the prompt's length is the sum of
-//! `input_tokens`, `cache_read_input_tokens` and `cache_creation_input_tokens`.
-//! `fleet/cached_tokens.rs` decides what a missing field means.
+//! which picker and router do not add, because the client would get a chunk that it did not ask
+//! for. In Messages, the prompt's length is the sum of `input_tokens`, `cache_read_input_tokens`
+//! and `cache_creation_input_tokens`. `fleet/cached_tokens.rs` decides what a missing field means.
 //!
 //! Of a P/D pair, only the prefill engine's response counts, because the decode engine may count
 //! the transferred prompt as cached. The field is ignored for several prompts or choices, because
