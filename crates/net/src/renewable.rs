@@ -34,6 +34,10 @@ pub(crate) enum Renewal {
     Replaced,
     /// The files are unusable for a new reason. For example, only one of a certificate and its key
     /// has been replaced so far.
+    #[cfg_attr(
+        not(feature = "http"),
+        expect(dead_code, reason = "only servers report it")
+    )]
     Refused(String),
     /// The files are unusable for the same reason as before.
     StillRefused,
