@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections import Counter
 
-# For x86-64. A little above the last measurement, which docs/decisions/0078-one-release-profile.md has.
+# For x86-64. A little above the present size. The release profile in Cargo.toml says why the size matters.
 LIMIT_BYTES = 34_000_000
 ROWS = 15
 NAME_COLUMNS = 120

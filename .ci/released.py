@@ -44,7 +44,7 @@ def changed_data() -> Iterator[str]:
     for path, commit in sorted(originals.items()):
         yield (
             f"{path} is released data, and must not change. Restore it with `git checkout {commit} -- {path}`, "
-            "and give the new format a new version: docs/decisions/0041-cluster-version.md"
+            "and give the new format a new version: DEVELOPMENT.md#adding-a-version"
         )
 
 
