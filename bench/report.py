@@ -2,27 +2,28 @@
 
 import argparse
 import json
-import math
 import re
 import sys
 import tomllib
+from functools import partial
 from html import escape
 from itertools import groupby
 from pathlib import Path
 
 BENCH = Path(__file__).parent
 ROUTER_BENCH = BENCH.parent / "router/bench"
-SUMMARY = BENCH.parent / "docs/benchmarks.md"
-# The other page with tables of `SUMMARY_TABLES`.
-GUIDE = BENCH.parent / "docs/do-you-need-an-index.md"
-TARGETS = BENCH / "targets.md"
+# The pages with tables of `SUMMARY_TABLES`.
+PAGES = (
+    "README.md",
+    "docs/benchmarks.md",
+    "docs/do-you-need-an-index.md",
+    "docs/operate/sizing.md",
+    "docs/use/llm-d.md",
+)
 AGENT_TRACE = "agent-sessions-a"
+BUSIEST = "cores of the busiest node"
 LINKS = ("400 Gbit/s", "100 Gbit/s", "25 Gbit/s")
 INTERVAL_COLUMNS = ("", " (low)", " (high)")
-MARKED = re.compile(
-    r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
-)
-MARKED_TARGETS = re.compile(r"(?<=<!-- targets.toml -->).*?(?=<!-- end -->)", re.S)
 MARKED_OUTPUT = re.compile(r"(?<=<!-- real-model.txt -->).*?(?=<!-- end -->)", re.S)
 MARKED_SUMMARY = re.compile(
     r"(?P<mark><!-- summary: (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
@@ -92,16 +93,13 @@ def table(rows):
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def render(results, name):
-    if name == "conditions":
-        return table(
-            [{"condition": key, "value": text} for key, text in cells(results[name])]
-        )
-    return table(results["tables"][name])
-
-
-def fill(marked):
-    return f"{marked['mark']}\n\n{render(load(marked['file']), marked['name'])}\n\n<!-- end -->"
+def conditions_table(results):
+    return table(
+        [
+            {"condition": key, "value": text}
+            for key, text in cells(results["conditions"])
+        ]
+    )
 
 
 def selected_values(source):
@@ -123,10 +121,9 @@ def target_row(target):
     sources = target["source"]
     values = [value for source in sources for value in selected_values(source)]
     worst = None if None in values else max(values)
-    benchmark = result_path(sources[0]["file"]).parents[1].name
     return {
         "figure": target["figure"],
-        "measured": f"[{show(worst)}]({benchmark}/README.md)",
+        "measured": worst,
         "at most": target["at_most"],
         "reached": None if worst is None else worst <= target["at_most"],
         "reason": target["reason"],
@@ -144,61 +141,171 @@ def find_row(file, name, wanted):
     return row
 
 
-def index_figure(trace, name):
-    """Returns the row of the comparison of indexes whose figure has this name, without its unit."""
-    rows = load("indexes.json")["tables"]["figures"]
-    [row] = [
-        row
-        for row in rows
-        if row["trace"] == trace and row["figure"].startswith(f"{name},")
-    ]
-    return row
+def rows_of(file, name):
+    return load(file)["tables"][name]
 
 
-def overview_rows():
-    def row(part, figure, peer, *ratios):
-        low, high = (f"{ratio:.2f}" for ratio in (min(ratios), max(ratios)))
-        ratio = low if low == high else f"{low} to {high}"
-        return {
-            "part": part,
-            "figure": figure,
-            "compared with": peer,
-            "kvindex ÷ that": f"{ratio} ×",
+def with_interval(row, column):
+    centre, low, high = (row[f"{column}{end}"] for end in INTERVAL_COLUMNS)
+    return f"{centre:.2f} ({low:.2f} to {high:.2f})"
+
+
+def call_us(call, engines, model="plain"):
+    """Returns a node's CPU time for a call, if the engines hold different parts of its prompt."""
+    wanted = {"engines": engines, "model": model, "prefixes": "different"}
+    return find_row("node-cost.json", call, wanted)["µs"]
+
+
+def paced(nodes, engines):
+    wanted = {"nodes": nodes, "engines": engines}
+    return find_row("paced-ingest.json", "paced engines", wanted)
+
+
+def headline_rows():
+    for engines in 64, 1000:
+        yield {
+            "work": f"a query with 4,000 tokens, for {engines:,} engines",
+            "a node's CPU time": f"{call_us('all lengths', engines) / 1000:.2f} ms",
+        }
+    events = paced("one node", 256)
+    batches, blocks = (round(events[rate], -2) for rate in ("batches/s", "blocks/s"))
+    yield {
+        "work": f"256 busy engines: {batches:,.0f} event batches and {blocks:,.0f} blocks a second",
+        "a node's CPU time": f"{events[BUSIEST]:.2f} cores",
+    }
+
+
+def query_rows():
+    calls = {
+        "`Match`, with the lengths of all engines (the default)": "all lengths",
+        "`Match`, only the best 16": "best 16",
+        "`Match`, a full row for each engine": "all rows",
+        "`Schedule`": "Schedule",
+    }
+    models = {
+        "full attention": "plain",
+        "Gemma 3": "windows (Gemma 3)",
+        "Mamba": "Mamba",
+    }
+    for model_title, model in models.items():
+        for title, call in calls.items():
+            if model == "plain" or call in ("all lengths", "Schedule"):
+                yield {"model": model_title, "call": title} | {
+                    f"{engines:,} engines": f"{call_us(call, engines, model) / 1000:.2f} ms"
+                    for engines in (64, 256, 1000)
+                }
+
+
+def long_prompt_rows():
+    for row in rows_of("long-prompts.json", "long prompts"):
+        yield row | {"tokens": f"{row['tokens']:,}"}
+
+
+def event_rows():
+    for row in rows_of("paced-ingest.json", "paced engines"):
+        yield {
+            "nodes": row["nodes"],
+            "engines": row["engines"],
+            "batches/s": row["batches/s"],
+            "blocks/s": row["blocks/s"],
+            BUSIEST: row[BUSIEST],
+            "÷ Dynamo's indexer": f"{row['÷ Dynamo']:.2f}",
+            "visible after, median ms": row["visible after, median ms"],
+            "p95 ms": row["visible after, p95 ms"],
         }
 
-    index = "[index](#how-does-the-index-compare-with-others)"
-    for name, figure in [
-        ("query", "time of a query"),
-        ("all events", "CPU time for events"),
-        ("memory", "memory"),
-    ]:
-        ratios = [
-            index_figure(trace, name)["kvindex ÷ SMG"] for trace in ("chat", "agents")
-        ]
-        yield row(index, figure, "SMG's `kv-index` 2.0", *ratios)
 
-    service = "[service](#how-large-a-fleet-does-one-node-hold)"
-    for nodes, title in (
-        ("one node", "a single node"),
-        ("three nodes", "the busiest node of three"),
-    ):
-        result = find_row(
-            "paced-ingest.json", "paced engines", {"nodes": nodes, "engines": 64}
+def memory_rows():
+    for row in rows_of("node-cost.json", "memory"):
+        yield row | {"program": None}
+
+
+def cap_rows():
+    for row in rows_of("node-cost.json", "cap"):
+        yield {
+            "node": row["node"],
+            "CPU time for events, µs/block": row["µs/block"],
+            "query, median ms": row["p50, ms"],
+            "p99 ms": row["p99, ms"],
+            "longest ms": row["longest, ms"],
+        }
+
+
+def rejoin_rows():
+    for row in rows_of("rejoin.json", "rejoin"):
+        columns = (
+            "engines' hashes",
+            "M entries",
+            "snapshots, MB",
+            "restart, s",
+            "catch-up, s",
         )
-        figure = f"CPU time for the events of 64 engines, {title}"
-        yield row(service, figure, "Dynamo's indexer", result["÷ Dynamo"])
-    result = find_row("json-queries.json", "queries", {"tokens": 100_000})
-    figure = "CPU time of a JSON query with 100,000 tokens"
-    yield row(service, figure, "Dynamo's indexer", result["÷ Dynamo"])
+        yield {column: row[column] for column in columns}
 
-    router = "[router](#will-my-ttft-be-lower)"
-    arena = load("arena.json")["tables"]
-    for name, peer in (
-        ("round robin", "round robin"),
-        ("best peer", "the best other router"),
+
+class CpuModel:
+    """The sizing guide's constants: lines through two measured fleets. They are in µs, except for `log_cores`."""
+
+    # The guide's busy engine, which is that of bench/node/ingest.py.
+    BATCHES_PER_S = 30
+    BLOCKS_PER_S = 630
+
+    def __init__(self):
+        few, many = paced("three nodes", 8), paced("three nodes", 64)
+        engine_cores = (many[BUSIEST] - few[BUSIEST]) / (64 - 8)
+        self.log_cores = few[BUSIEST] - 8 * engine_cores
+        self.block = find_row("node-cost.json", "cap", {"node": "at the cap"})[
+            "µs/block"
+        ]
+        applying = self.BLOCKS_PER_S * self.block
+        self.batch = (1e6 * engine_cores - applying) / self.BATCHES_PER_S
+        few_us, many_us = call_us("all lengths", 64), call_us("all lengths", 1000)
+        self.engine = (many_us - few_us) / (1000 - 64)
+        self.query = few_us - 64 * self.engine
+
+    def cores(self, engines, queries_per_s):
+        events = self.BATCHES_PER_S * self.batch + self.BLOCKS_PER_S * self.block
+        queries = queries_per_s * (self.query + engines * self.engine)
+        return self.log_cores + (engines * events + queries) / 1e6
+
+
+def plan_rows():
+    for engines, blocks, queries in (
+        (10, 50_000, 100),
+        (100, 50_000, 1000),
+        (1000, 100_000, 10_000),
     ):
-        ratios = [result["TTFT ÷ peer"] for result in arena[name]]
-        yield row(router, "mean TTFT, on six loads", peer, *ratios)
+        memory = (320 << 20) + engines * (256 << 10) + 2 * engines * blocks * 30
+        yield {
+            "engines": f"{engines:,}",
+            "blocks in each": f"{blocks:,}",
+            "queries a second": f"{queries:,}",
+            "memory limit": f"{memory / 1e9:.1f} GB",
+            "cores in use": f"{CpuModel().cores(engines, queries):.1f}",
+        }
+
+
+def cpu_constant_rows():
+    model = CpuModel()
+    times = {
+        "writing the log": f"{model.log_cores:.2f} cores",
+        "receiving events": f"{model.batch:.0f} µs for each batch",
+        "applying events": f"{model.block:.1f} µs for each block that is stored or removed",
+        "reading a query with 4,000 tokens": f"{model.query / 1000:.2f} ms",
+        "answering it": f"{model.engine:.2f} µs for each engine",
+    }
+    return [{"work": work, "CPU time": time} for work, time in times.items()]
+
+
+def traffic_rows():
+    for engines in 8, 64:
+        row = paced("three nodes", engines)
+        received = row["received bytes/block"] * row["blocks/s"]
+        yield {
+            "busy engines": engines,
+            "events received, MB/s": f"{received / 1e6:.1f}",
+            "log written, MB/s": f"{row['written MB/s']:.1f}",
+        }
 
 
 def capacity_rows():
@@ -267,7 +374,6 @@ def paired_rows():
     for name, (title, rival_title) in comparisons.items():
         own, rival = load("paired.json")["tables"][f"{name}: routers"]
         ratio = find_row("paired.json", f"{name}: ratios", {"figure": "mean TTFT"})
-        centre, low, high = (ratio[f"router ÷ rival{end}"] for end in INTERVAL_COLUMNS)
         yield {
             "load": title,
             "rival": rival_title,
@@ -275,49 +381,108 @@ def paired_rows():
                 column: f"{row['hit rate, %']:.0f} %, {row['mean TTFT, ms']:.0f} ms"
                 for column, row in (("its hit rate and TTFT", rival), ("kvindex", own))
             },
-            "mean TTFT ÷ the rival's": f"{centre:.2f} ({low:.2f} to {high:.2f})",
+            "mean TTFT ÷ the rival's": with_interval(ratio, "router ÷ rival"),
         }
 
 
+def restart_rows():
+    """Returns the hit rates of the agents in the situations in which a router's memory may be wrong."""
+    routers = {
+        "4 kvindex routers": "4 kvindex routers",
+        "the same without events": "4 kvindex routers, no events",
+        "one SMG": "one SMG",
+        "4 HAProxies that share a sticky table": "4 HAProxies with a sticky table",
+    }
+    for title, router in routers.items():
+        row = {"hit rate": title}
+        for situation in "after the routers restart", "30 % bypass the router":
+            result = find_row(
+                "replicas.json", f"agents, {situation}", {"router": router}
+            )
+            row[situation] = f"{result['hit rate, %']:.0f} %"
+        yield row
+
+
+def eviction_rows():
+    for row in rows_of("routing-events.json", "mean TTFT"):
+        if row["host tier"] != "size unknown":
+            yield {
+                "engines": row["engines"],
+                "host tier": row["host tier"] != "none",
+                "sticky table": f"{row['sticky table, s']:.2f} s",
+                "kvindex without events": f"{row['without events, s']:.2f} s",
+                "with events": f"{row['with events, s']:.2f} s",
+            }
+
+
+def llm_d_rows():
+    indexes = {
+        "approximate": "llm-d's default",
+        "precise": "llm-d's precise index",
+        "precise in Redis": "llm-d's precise index in Redis",
+        "kvindex": "kvindex",
+    }
+    for pickers in 1, 4:
+        for index, title in indexes.items():
+            row = {"active pickers": pickers, "index": title}
+            for phase in "steady", "after the pickers restart":
+                situation = f"agents with tight caches, {phase}"
+                wanted = {"router": f"{pickers} × {index}"}
+                result = find_row("llm-d-indexes.json", situation, wanted)
+                row[phase] = (
+                    f"{result['hit rate, %']:.0f} %, {result['mean TTFT, s']:.2f} s"
+                )
+            yield row
+
+
 def index_rows():
-    for result in load("indexes.json")["tables"]["figures"]:
-        columns = "trace", "figure", "kvindex", "SMG", "Dynamo"
+    for result in rows_of("indexes.json", "figures"):
+        columns = (
+            "trace",
+            "figure",
+            "kvindex",
+            "SMG",
+            "Dynamo",
+            "radix_trie",
+            "dashmap",
+            "kvindex ÷ SMG",
+        )
         yield {column: result[column] for column in columns}
 
 
 def first_token_rows():
-    def seconds(load, router):
-        row = find_row("arena.json", "routers", {"load": load, "router": router})
-        return f"{row['mean, s']:.2f} s"
-
-    def ratio(row):
-        centre, low, high = (row[f"TTFT ÷ peer{end}"] for end in INTERVAL_COLUMNS)
-        return f"{centre:.2f} ({low:.2f} to {high:.2f}): {row['result']}"
-
-    for best in load("arena.json")["tables"]["best peer"]:
-        name = best["load"]
+    for row in rows_of("arena.json", "routers"):
         yield {
-            "load": name,
-            "round robin": seconds(name, "round robin"),
-            "best other router": f"{seconds(name, best['peer'])} ({best['peer']})",
-            "kvindex": seconds(name, "kvindex"),
-            "÷ round robin": ratio(
-                find_row("arena.json", "round robin", {"load": name})
-            ),
-            "÷ best other router": ratio(best),
+            "load": row["load"],
+            "router": row["router"],
+            "mean TTFT": f"{row['mean, s']:.2f} s",
+            "longest": f"{row['longest, s']:.1f} s",
+            "hit rate": f"{row['hit rate, %']:.0f} %",
         }
 
 
-def policy_rows():
-    rows = load("routing-scenarios.json")["tables"]["policies"]
-    for row in sorted(rows, key=lambda row: row["mean TTFT"]):
+def first_token_ratio_rows():
+    for best in rows_of("arena.json", "best peer"):
+        plain = find_row("arena.json", "round robin", {"load": best["load"]})
         yield {
-            "policy": row["policy"],
-            "mean TTFT, in the median scenario": f"{row['mean TTFT']:.2f} ×",
-            "its 99th percentile": f"{row['p99 TTFT']:.2f} ×",
-            "mean TTFT, geometric mean of all": f"{row['geometric mean TTFT']:.2f} ×",
-            "scenarios lost": f"{row['lost']} of {row['of']}",
+            "load": best["load"],
+            "÷ round robin": f"{with_interval(plain, 'TTFT ÷ peer')}: {plain['result']}",
+            "best other router": best["peer"],
+            "÷ that router": f"{with_interval(best, 'TTFT ÷ peer')}: {best['result']}",
         }
+
+
+def admission_rows():
+    for without in rows_of("admission-agents.json", "agents"):
+        if without["admission"] == "off":
+            agents = {"agents for each engine": without["agents for each engine"]}
+            own = find_row(
+                "admission-agents.json", "agents", agents | {"admission": "on"}
+            )
+            yield agents | {
+                column: f"{show(without[column])} / {show(own[column])}"
+                for column in ("turns/s", "median TTFT, s", "p99 TTFT, s")
+            }
 
 
 def pull_rows():
@@ -327,26 +492,11 @@ def pull_rows():
         "mooncake-synthetic": "synthetic",
     }
     titles = {f"{trace} A L": title for trace, title in traces.items()}
-    for file in ("routing-pulls.json", "routing-pulls-large.json"):
-        for result in load(file)["tables"]["cells"]:
-            if result["cell"] not in titles:
-                continue
-            seconds = result["without pulls, s"]
-            row = {
-                "trace": titles[result["cell"]],
-                "engines": str(load(file)["conditions"]["engines"]),
-                "without pulls": f"{seconds:.2f} s",
-            }
-            for link in LINKS:
-                row[link] = f"{result[link] * seconds:.2f} s ({result[link]:.2f} ×)"
-            yield row
-
-
-def drain_rows():
-    for result in load("routing-pulls-drains.json")["tables"]["changes"]:
-        row = {"change": result["change"]}
-        for column in ("without pulls", *LINKS):
-            row[column] = f"{result[f'{column} (mean)']:.2f} s"
+    for result in rows_of("routing-pulls.json", "cells"):
+        seconds = result["without pulls, s"]
+        row = {"trace": titles[result["cell"]], "without pulls": f"{seconds:.2f} s"}
+        for link in LINKS:
+            row[link] = f"{result[link] * seconds:.2f} s ({result[link]:.2f} ×)"
         yield row
 
 
@@ -357,6 +507,7 @@ def gateway_rows():
         "one-command": "kvindex's router with its embedded node",
         "router": "kvindex's router and a separate node",
         "picker": "kvindex's picker and node, with Envoy",
+        "picker-no-bodies": "the same without response bodies",
     }
     loads = {"short-chat": "short chat", "turn-400kB": "long turn"}
     for gateway, title in gateways.items():
@@ -365,56 +516,59 @@ def gateway_rows():
             result = find_row("gateway-cost.json", name, {"gateway": gateway})
             row[f"{load_title}: delay"] = f"{result['added latency, ms']:.1f} ms"
             row[f"{load_title}: CPU"] = f"{result['CPU in all, µs'] / 1000:.1f} ms"
+        chunk = find_row("gateway-cost.json", "chunk", {"gateway": gateway})
+        row["chunk: CPU"] = f"{chunk['CPU in all, µs']:.0f} µs"
         yield row
 
 
-def fault_rows():
-    for row in load("routing-faults.json")["tables"]["one fault"]:
-        if row["fault"] != "none":
-            yield {
-                "fault": row["fault"],
-                "requests": f"{row['requests']:,}",
-                "failed with a plain balancer": f"{row['failed by the balancer']:,}",
-                "failed with kvindex": f"{row['failed by kvindex']:,}",
-            }
+def whole_table(result, name):
+    return partial(rows_of, f"{result}.json", name), result
 
 
-def schedule_rows():
-    models = {
-        "plain": "full attention",
-        "window (gpt-oss)": "one sliding window (gpt-oss)",
-        "windows (Gemma 3)": "five sliding windows (Gemma 3)",
-        "Mamba": "Mamba layers",
-    }
-    for model, title in models.items():
-        row = {"model with": title}
-        for engines in (64, 1000, 4000):
-            wanted = {"model": model, "engines": engines, "prefixes": "different"}
-            result = find_row("node-cost.json", "Schedule", wanted)
-            row[f"{engines:,} engines"] = f"{result['µs'] / 1000:.1f} ms"
-        yield row
-
-
-# The tables of the page for users, by the names in its marks.
+# Maps the name in a mark to the function that returns the rows, and the results that it reads.
 SUMMARY_TABLES = {
-    "overview": overview_rows,
-    "capacity": capacity_rows,
-    "replicas": replica_rows,
-    "paired": paired_rows,
-    "indexes": index_rows,
-    "first token": first_token_rows,
-    "policies": policy_rows,
-    "pulls": pull_rows,
-    "drains": drain_rows,
-    "gateways": gateway_rows,
-    "faults": fault_rows,
-    "schedule": schedule_rows,
+    "headline": (headline_rows, "node-cost", "paced-ingest"),
+    "queries": (query_rows, "node-cost"),
+    "long prompts": (long_prompt_rows, "long-prompts"),
+    "JSON queries": whole_table("json-queries", "queries"),
+    "events": (event_rows, "paced-ingest"),
+    "memory": (memory_rows, "node-cost"),
+    "cap": (cap_rows, "node-cost"),
+    "overload": whole_table("node-overload", "overload"),
+    "failover": whole_table("failover", "kills"),
+    "rejoin": (rejoin_rows, "rejoin"),
+    "indexes": (index_rows, "indexes"),
+    "first token": (first_token_rows, "arena"),
+    "first token ratios": (first_token_ratio_rows, "arena"),
+    "gateways": (gateway_rows, "gateway-cost"),
+    "pulls": (pull_rows, "routing-pulls"),
+    "admission": (admission_rows, "admission-agents"),
+    "capacity": (capacity_rows, "routing-capacity"),
+    "replicas": (replica_rows, "replicas"),
+    "paired": (paired_rows, "paired"),
+    "evictions": (eviction_rows, "routing-events"),
+    "restarts": (restart_rows, "replicas"),
+    "llm-d": (llm_d_rows, "llm-d-indexes"),
+    "plan": (plan_rows, "node-cost", "paced-ingest"),
+    "CPU constants": (cpu_constant_rows, "node-cost", "paced-ingest"),
+    "traffic": (traffic_rows, "paced-ingest"),
 }
 
 
+def origin(result):
+    """Returns where a result is from. A simulation has its own clock, so its machine does not matter."""
+    if result_path(f"{result}.json").parents[1].name == "routing":
+        return "Simulated"
+    conditions = load(f"{result}.json")["conditions"]
+    cpu = f" ({conditions['CPU']})" if conditions["CPU"] else ""
+    return f"Measured on {conditions['cores']} cores{cpu}"
+
+
 def fill_summary(marked):
-    rows = list(SUMMARY_TABLES[marked["name"]]())
-    return f"{marked['mark']}\n\n{table(rows)}\n\n<!-- end -->"
+    rows, *results = SUMMARY_TABLES[marked["name"]]
+    origins = " and ".join(dict.fromkeys(map(origin, results)))
+    caption = f"{origins}, by `python3 bench/record.py {' '.join(results)}`."
+    return f"{marked['mark']}\n\n{table(list(rows()))}\n\n{caption}\n\n<!-- end -->"
 
 
 def svg(width, height, font_size, parts):
@@ -430,85 +584,6 @@ def label(x, y, text, anchor="start"):
 
 def box(x, y, width, height, colour):
     return f'<rect x="{x}" y="{y}" width="{width}" height="{height}" fill="{colour}"/>'
-
-
-def arena_plot(rows):
-    """Returns an SVG with a panel for each load, which has a bar for each router. Each panel has its own scale."""
-    loads = list(dict.fromkeys(row["load"] for row in rows))
-    routers = sorted({row["router"] for row in rows})
-    columns = 3
-    names_width = 140
-    panel_width = 220
-    panel_height = 40 + 24 * len(routers)
-    longest_bar = 155
-
-    title = "Mean time to first token of real vLLM servers. Thin lines span the seeds."
-    parts = [label(10, 22, title)]
-    for number, load in enumerate(loads):
-        line, column = divmod(number, columns)
-        x = names_width + panel_width * column
-        y = 60 + panel_height * line
-        tops = {router: y + 24 * place for place, router in enumerate(routers)}
-        if column == 0:
-            parts += [
-                label(x - 10, top + 14, name, "end") for name, top in tops.items()
-            ]
-        of_load = [row for row in rows if row["load"] == load]
-        longest = max(row["mean, s (max)"] for row in of_load)
-        parts.append(label(x, y - 10, load))
-        for row in of_load:
-            parts += arena_bar(row, x, tops[row["router"]], longest_bar / longest)
-    height = 30 + panel_height * math.ceil(len(loads) / columns)
-    return svg(names_width + panel_width * columns, height, 13, parts)
-
-
-def arena_bar(row, x, y, pixels_per_second):
-    """Yields a router's bar, the line across the range of its seeds, and its mean as text."""
-    colour = "#0969da" if "kvindex" in row["router"] else "#afb8c1"
-    start = round(row["mean, s (min)"] * pixels_per_second)
-    end = round(row["mean, s (max)"] * pixels_per_second)
-    yield box(x, y, round(row["mean, s"] * pixels_per_second), 18, colour)
-    yield box(x + start, y + 8, end - start, 2, "#1f2328")
-    yield label(x + end + 5, y + 14, f"{row['mean, s']:.2f} s")
-
-
-def admission_plot(rows):
-    """Returns an SVG of the turns a second by the number of agents, with a line for each setting of admission."""
-    left, right, top, bottom = 60, 520, 50, 280
-    most_agents = max(row["agents for each engine"] for row in rows)
-    most_turns = math.ceil(5 * max(row["turns/s"] for row in rows)) / 5
-
-    def x(agents):
-        return round(left + (right - left) * agents / most_agents)
-
-    def y(turns):
-        return round(bottom - (bottom - top) * turns / most_turns)
-
-    parts = [label(10, 22, "Completed turns a second, eight simulated engines")]
-    for step in range(round(5 * most_turns) + 1):
-        parts.append(box(left, y(step / 5), right - left, 1, "#d1d9e0"))
-        parts.append(label(left - 8, y(step / 5) + 4, f"{step / 5:.1f}", "end"))
-    for agents in range(0, most_agents + 1, 2):
-        parts.append(label(x(agents), bottom + 18, str(agents), "middle"))
-    parts.append(
-        label((left + right) // 2, bottom + 40, "agents for each engine", "middle")
-    )
-    lines = [
-        ("off", "without admission", "#818b98"),
-        ("on", "with admission", "#0969da"),
-    ]
-    for setting, name, colour in lines:
-        points = [
-            (x(row["agents for each engine"]), y(row["turns/s"]))
-            for row in rows
-            if row["admission"] == setting
-        ]
-        path = " ".join(f"{across},{down}" for across, down in points)
-        parts.append(
-            f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="3"/>'
-        )
-        parts.append(label(right + 8, points[-1][1] + 4, name))
-    return svg(right + 140, bottom + 52, 13, parts)
 
 
 def capacity_plot(rows):
@@ -548,63 +623,16 @@ def capacity_plot(rows):
     return svg(names_width + panel_width * len(fleets), height, 13, parts)
 
 
-def ratios_plot(rows):
-    """Returns an SVG with a bar for each figure of the comparison of indexes, on a logarithmic axis."""
-    powers = range(-2, 4)
-    names_width = 370
-    power_width = 70
-    top = 58
-    row_height = 22
-
-    def x(ratio):
-        """A bar ends at the edge of the axis."""
-        power = min(max(math.log2(ratio), powers[0]), powers[-1])
-        return round(names_width + power_width * (power - powers[0]))
-
-    parts = [
-        label(
-            10,
-            22,
-            "kvindex with one shard ÷ SMG's index. Below 1 ×, kvindex needs less.",
-        )
-    ]
-    for power in powers:
-        colour = "#d1d9e0" if power else "#1f2328"
-        parts.append(box(x(2**power), top, 1, row_height * len(rows), colour))
-        parts.append(label(x(2**power), top - 8, f"{2**power} ×", "middle"))
-    for number, row in enumerate(rows):
-        y = top + row_height * number
-        ratio = row["kvindex ÷ SMG"]
-        left, right = sorted([x(1), x(ratio)])
-        colour = "#0969da" if ratio <= 1 else "#cf222e"
-        name, _unit = row["figure"].rsplit(", ", 1)
-        parts.append(label(names_width - 20, y + 15, f"{row['trace']}: {name}", "end"))
-        parts.append(box(left, y + 5, max(right - left, 2), 12, colour))
-        parts.append(label(x(math.inf) + 10, y + 15, f"{show(ratio)} ×"))
-    return svg(x(math.inf) + 70, top + row_height * len(rows) + 10, 13, parts)
-
-
 def rendered_files():
     """Yields the path and the up-to-date text of each page and plot."""
-    for page in find_in_benchmarks("README.md"):
-        yield page, MARKED.sub(fill, page.read_text())
-    for page in SUMMARY, GUIDE:
-        yield page, MARKED_SUMMARY.sub(fill_summary, page.read_text())
-    targets = MARKED.sub(fill, TARGETS.read_text())
-    yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
+    for page in PAGES:
+        path = BENCH.parent / page
+        yield path, MARKED_SUMMARY.sub(fill_summary, path.read_text())
     output = f"\n\n```text\n{result_path('real-model.txt').read_text()}```\n\n"
     for page in [BENCH.parent / "docs/router/measure-the-gain.md"]:
         yield page, MARKED_OUTPUT.sub(lambda _: output, page.read_text())
-    yield (
-        ROUTER_BENCH / "arena/results/arena.svg",
-        arena_plot(load("arena.json")["tables"]["routers"]),
-    )
-    agents = load("admission-agents.json")["tables"]["agents"]
-    yield ROUTER_BENCH / "routing/results/admission.svg", admission_plot(agents)
     loads = load("routing-capacity.json")["tables"]["loads"]
     yield ROUTER_BENCH / "routing/results/capacity.svg", capacity_plot(loads)
-    figures = load("indexes.json")["tables"]["figures"]
-    yield BENCH / "index/results/ratios.svg", ratios_plot(figures)
 
 
 def main():
@@ -612,12 +640,18 @@ def main():
     parser.add_argument(
         "file", nargs="?", help="results to print as tables; - reads stdin"
     )
-    if file := parser.parse_args().file:
+    parser.add_argument(
+        "--targets", action="store_true", help="compare the results with targets.toml"
+    )
+    args = parser.parse_args()
+    if args.targets:
+        print(targets_table())
+    elif file := args.file:
         results = json.loads(
             sys.stdin.read() if file == "-" else Path(file).read_text()
         )
         if results["conditions"]:
-            print(render(results, "conditions"))
+            print(conditions_table(results))
         for name, rows in results["tables"].items():
             print(f"\n## {name}\n\n{table(rows)}")
     else:

@@ -1,11 +1,13 @@
 """The documentation: its site, links, generated pages and commands."""
 
 import functools
+import json
 import os
 import re
 import runpy
 import shlex
 import sys
+import tomllib
 from html.parser import HTMLParser
 from urllib.parse import unquote, urlsplit
 
@@ -40,6 +42,7 @@ FOLDERS = {
     "Operate": "operate",
     "Reference": "reference",
     "Router": "router",
+    "For contributors": "design.md",
 }
 START_NODE = (
     "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
@@ -134,9 +137,7 @@ def built_site():
 @pytest.mark.needs(tools.MDBOOK)
 def test_site_builds_with_search_and_without_dead_links():
     site = built_site()
-    assert (
-        "router/routing.html#waiting" in next(site.glob("searchindex*.js")).read_text()
-    )
+    assert "router/queue.html#waiting" in next(site.glob("searchindex*.js")).read_text()
     files = [file for file in site.rglob("*.html") if file.name != "404.html"]
     assert not (dead := list(dead_links(files, read_html, site))), "\n".join(dead)
 
@@ -162,12 +163,8 @@ def test_site_shows_no_notes_for_maintainers():
     assert not notes, "\n".join(notes)
 
 
-def test_navigation_has_every_page_except_decisions():
-    files = {
-        str(path.relative_to(DOCS))
-        for path in DOCS.rglob("*.md")
-        if "decisions" not in path.relative_to(DOCS).parts
-    }
+def test_navigation_has_every_page():
+    files = {str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md")}
     assert files == {*PAGES, "SUMMARY.md"}
 
 
@@ -176,12 +173,6 @@ def test_folders_mirror_the_table_of_contents():
     for part in parts:
         title = part.splitlines()[0]
         assert set(re.findall(r"\]\(([^/)]*)", part)) == {FOLDERS[title]}, title
-
-
-def test_index_of_decisions_has_every_decision():
-    links, _ = read_markdown(DOCS / "decisions/README.md")
-    linked = {(DOCS / "decisions" / link).resolve() for link in links}
-    assert set(DOCS.rglob("0*.md")) - linked == set()
 
 
 def test_pages_name_only_existing_settings_and_metrics():
@@ -197,11 +188,10 @@ def test_pages_name_only_existing_settings_and_metrics():
     values = yaml.safe_load((ROOT / "deploy/helm/kvindex/values.yaml").read_text())
     known += "".join(f"`access.{it}`" for it in values["access"])
     name = r"`(?:(?:server|limits|cluster|ingest|discovery|compat|access|tls)\.|kvindex_)\w*[a-z0-9](?=[` {])"
-    for page in [*PAGES, "../README.md", "../SECURITY.md", "../deploy/README.md"]:
+    # The changelog's upgrade steps name what is gone.
+    for page in set(markdown_files()) - {ROOT / "CHANGELOG.md"}:
         assert [
-            it
-            for it in re.findall(name, (DOCS / page).read_text())
-            if f"{it}`" not in known
+            it for it in re.findall(name, page.read_text()) if f"{it}`" not in known
         ] == [], page
 
 
@@ -291,8 +281,25 @@ def test_benchmark_tables_and_plots_are_current(assert_current):
 
 
 def test_benchmarks_page_has_the_totals_of_the_recordings():
-    recordings = (DOCS / "reference/tested-engines.md").read_text()
+    page = ROOT / "kvindex-server/tests/it/recorded_engines/README.md"
+    recordings = page.read_text()
     totals = re.search(r"^\| \*\*all\*\* \| (\d+) \| (\d+) \|", recordings, re.M)
     answers, exact = map(int, totals.groups())
     sentence = f"Of {answers:,} matches by tokens, {exact:,} equal"
     assert sentence in (DOCS / "benchmarks.md").read_text()
+
+
+def test_each_published_result_has_a_command_and_names_its_origin():
+    benchmarks = tomllib.loads((ROOT / "bench/results.toml").read_text())
+    listed = {
+        ROOT / benchmark["folder"] / f"results/{name}.json"
+        for name, benchmark in benchmarks.items()
+    }
+    assert listed == {
+        path
+        for folder in ("bench", "router/bench")
+        for path in ROOT.glob(f"{folder}/*/results/*.json")
+    }
+    for path in listed:
+        conditions = json.loads(path.read_text())["conditions"]
+        assert conditions.get("commit") and "CPU" in conditions, path

@@ -1,7 +1,7 @@
 """Compares the throughput of routers when agents exceed the caches of two real vLLM servers threefold.
 
 cargo build --release -p kvindex-cli
-KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.admission > router/bench/arena/results/admission.json
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.admission
 
 The servers' forward pass is a sleep. Each router gets the same agents, which stream their answers and retry refusals. A
 run lasts until every agent has finished. One seed takes about ten minutes.

@@ -1,7 +1,7 @@
 """Answers "Do KV events pay?" with paired runs on the same four vLLM servers, and with nodes that join late.
 
 cargo build --release -p kvindex-cli
-KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.paired --trace agent-sessions-a.jsonl.gz > router/bench/arena/results/paired.json
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.paired --trace agent-sessions-a.jsonl.gz
 
 The load `tight` compares kvindex's routers with and without events, and takes about 25 minutes. The load `long` compares
 them with HAProxy's sticky table on long conversations of agents, and takes about 65 minutes.

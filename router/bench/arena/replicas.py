@@ -1,7 +1,7 @@
 """Answers "Do you need an index?": compares replicas of a router that share an index with cheaper ways to route.
 
 cargo build --release -p kvindex-cli
-KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.replicas > router/bench/arena/results/replicas.json
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.replicas
 
 Takes about 90 minutes. The engines are real vLLM servers whose forward pass is a sleep.
 

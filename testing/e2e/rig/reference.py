@@ -36,24 +36,36 @@ def settings():
 def commands():
     setting_flags = "|".join(re.findall(r"\| `(--[\w-]+)` \|", settings()))
 
-    def sections(*words):
+    def help_text(*words):
         # Without a terminal and an environment, the help has a fixed width and shows no values of variables.
         text = processes.run("env", "-i", KVINDEX, *words, "--help").stdout
-        text = re.sub(r" +$", "", text, flags=re.M)
+        return re.sub(r" +$", "", text, flags=re.M)
+
+    def code(text):
+        text = re.sub(r"\n\n(?= {10})", "\n", text).strip()
+        return f"```text\n{text}\n```"
+
+    server_flags = re.search(r"^Server:\n( .*\n|\n)*", help_text("workers"), re.M)[0]
+
+    def sections(*words):
+        text = help_text(*words)
         if "--cluster-peers <" in text:
             text = re.sub(
                 rf"^ +({setting_flags}) .*\n( {{10}}.*\n|\n)*", "", text, flags=re.M
             )
             text = re.sub(r"^\S.*:\n(?=\S|\Z)", "", text, flags=re.M)
             note = "Also takes a flag for each [setting](settings.md).\n\n"
+        elif server_flags.strip() in text:
+            text = text.replace(server_flags.strip(), "").replace("\n\n\n\n", "\n\n")
+            note = "Also takes [the flags for calling a node](#flags-for-calling-a-node).\n\n"
         else:
             note = ""
-        text = re.sub(r"\n\n(?= {10})", "\n", text).strip()
-        yield f"{'#' * max(2, len(words) + 1)} {' '.join(['kvindex', *words])}\n\n{note}```text\n{text}\n```"
+        yield f"{'#' * max(2, len(words) + 1)} {' '.join(['kvindex', *words])}\n\n{note}{code(text)}"
         for name in re.findall(r"^  (?!help )([a-z][\w-]*)  ", text, re.M):
             yield from sections(*words, name)
 
-    return page("Commands", *sections())
+    shared = f"## Flags for calling a node\n\n{code(server_flags)}"
+    return page("Commands", *sections(), shared)
 
 
 def type_of(schema):
