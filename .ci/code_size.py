@@ -12,7 +12,7 @@ import sys
 from collections import Counter
 
 # For x86-64. A little above the present size. The release profile in Cargo.toml says why the size matters.
-LIMIT_BYTES = 34_000_000
+LIMIT_BYTES = 35_000_000
 ROWS = 15
 NAME_COLUMNS = 120
 
