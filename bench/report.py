@@ -249,6 +249,8 @@ class CpuModel:
     # The guide's busy engine, which is that of bench/node/ingest.py.
     BATCHES_PER_S = 30
     BLOCKS_PER_S = 630
+    # The guide's allowance for a stream and its engine's metrics.
+    STREAM_CORES = 0.0004
 
     def __init__(self):
         few, many = paced("three nodes", 8), paced("three nodes", 64)
@@ -266,7 +268,8 @@ class CpuModel:
     def cores(self, engines, queries_per_s):
         events = self.BATCHES_PER_S * self.batch + self.BLOCKS_PER_S * self.block
         queries = queries_per_s * (self.query + engines * self.engine)
-        return self.log_cores + (engines * events + queries) / 1e6
+        idle = self.log_cores + engines * self.STREAM_CORES
+        return idle + (engines * events + queries) / 1e6
 
 
 def plan_rows():
