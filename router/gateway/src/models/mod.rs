@@ -41,7 +41,7 @@ use quick_cache::sync::Cache;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -64,6 +64,8 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_LIST_BYTES: usize = 1 << 20;
 /// Maximum number of credentials with a cached list. An evicted list is fetched again.
 const MAX_CREDENTIALS: usize = 64;
+/// Maximum number of remembered accepted credentials. An evicted one is checked again.
+const MAX_ACCEPTED: usize = 4096;
 /// Memory limit for all per-credential lists: enough for several of the maximum size.
 const MAX_PRIVATE_BYTES: usize = 8 * MAX_MERGED_BYTES;
 /// Calls that an [`Allowance`] grants in each second. Together they cost the engines about a fifth
@@ -90,10 +92,10 @@ pub(crate) struct ModelAnswer {
 pub(crate) struct ModelCatalog {
     fleet: Arc<Fleet>,
     public: Arc<ReadingSlot<PublicReading>>,
-    /// The result of [`Self::engines_need_key`], once an engine has answered.
-    need_key: OnceLock<bool>,
     /// Per-credential lists, keyed by the credential's hash.
     private: Cache<u64, PrivateList, ByListBytes>,
+    /// Hashes of the credentials that an engine has shown its models to.
+    accepted: Cache<u64, ()>,
     hasher: RandomState,
     /// Separate rate limits for credentials that the first queried engine accepts and for all other
     /// credentials, so that made-up keys cannot exhaust the limit of real ones.
@@ -137,6 +139,8 @@ struct Dated<T> {
 struct PublicReading {
     known: KnownNames,
     replies: Vec<EngineReply>,
+    /// Whether an engine of each sampled model has replied.
+    is_complete: bool,
     list: Arc<CardList>,
 }
 
@@ -193,8 +197,8 @@ impl ModelCatalog {
         Arc::new(Self {
             fleet,
             public: Arc::default(),
-            need_key: OnceLock::new(),
             private: Cache::with_weighter(MAX_CREDENTIALS, MAX_PRIVATE_BYTES as u64, ByListBytes),
+            accepted: Cache::new(MAX_ACCEPTED),
             hasher: RandomState::new(),
             accepted_calls: Allowance::default(),
             unproven_calls: Allowance::default(),
@@ -223,17 +227,35 @@ impl ModelCatalog {
         self.private_list(&public, &credential).await.answer(query)
     }
 
-    /// Returns true if all engines that answer refuse to list their models without a credential.
-    /// The first answer is kept, so that later requests wait for no engine.
-    pub(crate) async fn engines_need_key(self: &Arc<Self>) -> bool {
-        if let Some(need_key) = self.need_key.get() {
-            return *need_key;
+    /// Returns true if the engines of all models refuse to list them for the credential in
+    /// `headers`, which may be missing. An engine that does not answer refuses nothing. A credential
+    /// that has got a list is remembered, so that its later requests wait for no engine.
+    pub(crate) async fn refuses_credential(self: &Arc<Self>, headers: &HeaderMap) -> bool {
+        let credential = extract_credential(headers);
+        let key = self.hash(&credential);
+        if self.accepted.get(&key).is_some() {
+            return false;
         }
-        match self.public_reading().await {
-            Ok(public) if !public.replies.is_empty() => *self
-                .need_key
-                .get_or_init(|| public.replies.iter().all(EngineReply::is_denial)),
-            _ => false,
+        let Ok(public) = self.public_reading().await else {
+            return false;
+        };
+        if public.replies.iter().any(EngineReply::has_cards) {
+            self.accepted.insert(key, ());
+            return false;
+        }
+        if public.replies.is_empty() || !public.is_complete {
+            return false;
+        }
+        if credential.is_empty() {
+            return true;
+        }
+        match &*self.private_list(&public, &credential).await {
+            CardList::Denied(answer) => answer.status.is_client_error(),
+            CardList::Listed { .. } => {
+                self.accepted.insert(key, ());
+                false
+            }
+            CardList::Empty => false,
         }
     }
 
@@ -270,6 +292,11 @@ impl ModelCatalog {
         }
     }
 
+    fn hash(&self, credential: &HeaderMap) -> u64 {
+        self.hasher
+            .hash_one(credential.into_iter().collect::<Vec<_>>())
+    }
+
     async fn public_reading(self: &Arc<Self>) -> Result<Arc<PublicReading>, Refusal> {
         let mut slot = Arc::clone(&self.public).lock_owned().await;
         if let Some(reading) = slot.as_ref().and_then(Dated::if_fresh) {
@@ -284,9 +311,17 @@ impl ModelCatalog {
             let sample = sample::choose_engines(engines);
             let replies = catalog.ask(&sample, &HeaderMap::new()).await;
             let list = catalog.merge(&known, &replies);
+            let answered: HashSet<_> = replies
+                .iter()
+                .map(|reply| &reply.engine.model.indexed)
+                .collect();
+            let is_complete = sample
+                .iter()
+                .all(|engine| answered.contains(&engine.model.indexed));
             let reading = Arc::new(PublicReading {
                 known,
                 replies,
+                is_complete,
                 list,
             });
             *slot = Some(Dated::now(&reading));
@@ -299,9 +334,7 @@ impl ModelCatalog {
     }
 
     async fn private_list(&self, public: &PublicReading, credential: &HeaderMap) -> Arc<CardList> {
-        let key = self
-            .hasher
-            .hash_one(credential.into_iter().collect::<Vec<_>>());
+        let key = self.hash(credential);
         let new_slot = || Ok::<_, Infallible>(PrivateList::default());
         let Ok(private) = self.private.get_or_insert_with(&key, new_slot);
         let mut slot = private.slot.lock().await;

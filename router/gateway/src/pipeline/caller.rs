@@ -103,6 +103,12 @@ impl Callers {
         self.keys.get(&caller.key) == Some(KeyState::Accepted)
     }
 
+    /// Returns true if the operator's `engine_key` or a refused prompt has shown that the engines
+    /// check credentials.
+    pub(crate) fn are_checked(&self, engine_key: &ProbeKey) -> bool {
+        engine_key.is_set() || self.are_checked.load(Ordering::Relaxed)
+    }
+
     /// Returns true if the engines check credentials, and none has accepted the key in these
     /// headers for a prompt. The operator's `engine_key` shows that they check, even before one has
     /// refused a credential, and even if some serve prompts without a key.
@@ -141,18 +147,13 @@ impl Callers {
                 if self.is_known(caller.key) {
                     self.keys.insert(caller.key, KeyState::Known);
                 }
-                self.record_check();
+                if !self.are_checked.swap(true, Ordering::Relaxed) {
+                    tracing::info!(
+                        "an engine refused a credential; new credentials are routed by load until accepted"
+                    );
+                }
             }
             _ => {}
-        }
-    }
-
-    /// Records that the engines check credentials.
-    pub(crate) fn record_check(&self) {
-        if !self.are_checked.swap(true, Ordering::Relaxed) {
-            tracing::info!(
-                "an engine refused a credential; new credentials are routed by load until accepted"
-            );
         }
     }
 }

@@ -235,10 +235,11 @@ impl Router {
     /// Returns true if the engines need a key, and do not accept the one in `headers`.
     async fn lacks_key(&self, headers: &HeaderMap) -> bool {
         let callers = &self.pipeline.callers;
-        if self.models.engines_need_key().await {
-            callers.record_check();
+        let engine_key = &self.options.gateway.probe_key;
+        if !callers.are_checked(engine_key) {
+            return self.models.refuses_credential(headers).await;
         }
-        callers.lacks_accepted_key(headers, &self.options.gateway.probe_key)
+        callers.lacks_accepted_key(headers, engine_key)
             && !self.models.accepts_credential(headers).await
     }
 

@@ -393,8 +393,28 @@ async fn unprotected_routes_need_a_key_from_the_first_request_on() {
     for path in ["/tokenize", "/detokenize", "/pooling", "/classify"] {
         assert_eq!(rig.post_to(path, &[], &request).await.status, 401, "{path}");
     }
+    for (key, status) in [(WRONG_KEY, 401), (KEY, 200)] {
+        let headers = [("authorization", key)];
+        let reply = rig.post_to("/tokenize", &headers, &request).await;
+        assert_eq!(reply.status, status, "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engines_that_fail_to_list_their_models_refuse_no_key() {
+    let rig = start_with_keyed_engines().await;
+    for worker in &rig.engines {
+        worker.engine.answer_with(MODELS, |request| {
+            let status = if request.header("authorization") == KEY {
+                StatusCode::INTERNAL_SERVER_ERROR
+            } else {
+                StatusCode::UNAUTHORIZED
+            };
+            std::future::ready(status.into_response())
+        });
+    }
     let headers = [("authorization", KEY)];
-    let reply = rig.post_to("/tokenize", &headers, &request).await;
+    let reply = rig.post_to("/tokenize", &headers, &prompt("a")).await;
     assert_eq!(reply.status, 200);
 }
 
