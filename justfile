@@ -34,7 +34,6 @@ e2e *args:
 
 # Measures published results again, on an idle machine: `just bench paced-ingest`. bench/results.toml has their names.
 bench +names:
-    cargo build --release --bin kvindex
     python3 bench/record.py {{ names }}
     python3 bench/report.py
 

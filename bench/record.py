@@ -1,4 +1,4 @@
-"""Runs benchmarks of results.toml, and replaces their published results. A run that fails replaces nothing."""
+"""Builds kvindex, runs benchmarks of results.toml, and replaces their published results. A run that fails replaces nothing."""
 
 import argparse
 import json
@@ -14,10 +14,13 @@ from report import format_results
 ROOT = Path(__file__).resolve().parents[1]
 BENCHMARKS = tomllib.loads((ROOT / "bench/results.toml").read_text())
 RELEASE_BUILD = ROOT / "target/release/kvindex"
+COMMIT = subprocess.check_output(
+    ["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, text=True
+).strip()
 
 
 def output(command: str) -> str:
-    env = os.environ | {"KVINDEX_BIN": str(RELEASE_BUILD)}
+    env = os.environ | {"KVINDEX_BIN": str(RELEASE_BUILD), "COMMIT": COMMIT}
     return subprocess.check_output(command, shell=True, cwd=ROOT, env=env, text=True)
 
 
@@ -25,7 +28,7 @@ def origin() -> dict[str, str | int]:
     """Returns the code and the machine of a run."""
     cpu = re.search(r"^Model name:\s*(.+)", output("LC_ALL=C lscpu"), re.M)
     return {
-        "commit": output("git rev-parse --short HEAD").strip(),
+        "commit": COMMIT,
         "CPU": cpu[1] if cpu else "unknown",
         "cores": len(os.sched_getaffinity(0)),
     }
@@ -49,8 +52,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="+", choices=BENCHMARKS)
     names = parser.parse_args().names
-    if not RELEASE_BUILD.exists():
-        sys.exit("there is no release build; run: cargo build --release --bin kvindex")
+    if output("git status --porcelain -- ':!*.md' ':!*/results/*'"):
+        sys.exit("a result names its commit, so commit your changes first")
+    output("cargo build --release --bin kvindex")
     for name in names:
         record(name)
 

@@ -170,7 +170,7 @@ def headline_rows():
     events = paced("one node", 256)
     batches, blocks = (round(events[rate], -2) for rate in ("batches/s", "blocks/s"))
     yield {
-        "work": f"256 busy engines: {batches:,.0f} event batches and {blocks:,.0f} blocks a second",
+        "work": f"a single node that follows 256 busy engines: {batches:,.0f} event batches and {blocks:,.0f} blocks a second",
         "a node's CPU time": f"{events[BUSIEST]:.2f} cores",
     }
 

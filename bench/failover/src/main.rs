@@ -1,5 +1,5 @@
 //! Measures how long a node of a cluster takes to restart, and an empty one to catch up.
-//! `../README.md` has the results.
+//! `../README.md` has the method.
 //!
 //! This program only drives real `kvindex serve` processes, so its own build profile does not
 //! matter.
