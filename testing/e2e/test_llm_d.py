@@ -69,6 +69,9 @@ def picker_config(nodes, *, tokens=(TOKENS,), **parameters):
             plugin(KVINDEX_PRODUCER, **{"nodes": addresses} | parameters),
             plugin("prefix-cache-scorer", **FROM_KVINDEX),
             plugin("active-request-scorer"),
+            # llm-d always adds this filter, which drops an engine whose metrics are older than 200 ms unless all are.
+            # `Gateway` scrapes once a second, so a request between two engines' scrapes would have only one of them.
+            plugin("utilization-detector", metricsStalenessThreshold="1h"),
         ],
         "schedulingProfiles": [{"name": "default", "plugins": stages}],
     }
