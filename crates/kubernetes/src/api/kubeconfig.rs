@@ -3,16 +3,22 @@
 //! This replaces `Config::infer`, which takes a proxy from the environment and does not tell it
 //! apart from a kubeconfig's own `proxy-url`. kvindex ignores the first and rejects the second.
 
-use std::path::Path;
+use std::env;
+use std::path::{Path, PathBuf};
 
 use kube::Config;
 use kube::config::{Cluster, KubeConfigOptions, Kubeconfig, KubeconfigError};
 
 use crate::condition::{Condition, DiscoveryFailure};
 
+const MAX_KUBECONFIG_BYTES: u64 = 16 << 20;
+
 /// Loads the kubeconfig at `path`. Without a path, tries `KUBECONFIG` or the user's kubeconfig, and
 /// then the pod's service account.
 pub(super) async fn load(path: Option<&Path>) -> Result<Config, DiscoveryFailure> {
+    for file in files(path) {
+        reject_large_file(&file)?;
+    }
     let loaded = match path.map_or_else(Kubeconfig::read, Kubeconfig::read_from) {
         Ok(kubeconfig) => {
             reject_proxy_url(&kubeconfig)?;
@@ -35,6 +41,33 @@ pub(super) async fn load(path: Option<&Path>) -> Result<Config, DiscoveryFailure
 
 pub(super) fn not_configured(message: String) -> DiscoveryFailure {
     DiscoveryFailure::new(Condition::NotConfigured, message)
+}
+
+/// Returns the files that kube reads, which it does without a limit.
+fn files(path: Option<&Path>) -> Vec<PathBuf> {
+    if let Some(path) = path {
+        return vec![path.to_owned()];
+    }
+    match env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+        Some(list) => env::split_paths(&list).collect(),
+        None => env::home_dir()
+            .map(|home| home.join(".kube/config"))
+            .into_iter()
+            .collect(),
+    }
+}
+
+fn reject_large_file(path: &Path) -> Result<(), DiscoveryFailure> {
+    // kube reports a file that is missing.
+    let bytes = path.metadata().map_or(0, |metadata| metadata.len());
+    if bytes <= MAX_KUBECONFIG_BYTES {
+        return Ok(());
+    }
+    Err(not_configured(format!(
+        "{} cannot be used: it is larger than the limit of {} MiB",
+        path.display(),
+        MAX_KUBECONFIG_BYTES >> 20
+    )))
 }
 
 fn reject_proxy_url(kubeconfig: &Kubeconfig) -> Result<(), DiscoveryFailure> {
@@ -82,4 +115,17 @@ async fn without_proxy(mut kubeconfig: Kubeconfig) -> Result<Config, KubeconfigE
         cluster.proxy_url = None;
     }
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_above_the_limit_is_refused_unread() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(MAX_KUBECONFIG_BYTES + 1).unwrap();
+        let failure = load(Some(file.path())).await.unwrap_err();
+        assert!(failure.message.ends_with("larger than the limit of 16 MiB"));
+    }
 }
