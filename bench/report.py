@@ -352,16 +352,10 @@ def replica_rows():
         "4 Envoys that hash a key": "4 Envoys that hash a key",
         "4 HAProxies that share a sticky table": "4 HAProxies with a sticky table",
         "**4 example routers that query kvindex**": "4 example routers on Match",
-        "4 kvindex routers": "4 kvindex routers",
-        "4 kvindex routers, without events": "4 kvindex routers, no events",
     }
     for title, router in routers.items():
         row = {"hit rate, and mean TTFT": title}
         for column, situation in situations.items():
-            if "tight" in column and router.startswith("4 kvindex routers"):
-                # The paired runs have these figures, on other seeds.
-                row[column] = None
-                continue
             result = find_row("replicas.json", situation, {"router": router})
             row[column] = (
                 f"{result['hit rate, %']:.0f} %, {result['mean TTFT, s']:.2f} s"
@@ -391,9 +385,8 @@ def paired_rows():
 def restart_rows():
     """Returns the hit rates of the agents in the situations in which a router's memory may be wrong."""
     routers = {
-        "4 kvindex routers": "4 kvindex routers",
-        "the same without events": "4 kvindex routers, no events",
-        "one SMG": "one SMG",
+        "4 example routers that query kvindex": "4 example routers on Match",
+        "one SMG, a router that remembers": "one SMG",
         "4 HAProxies that share a sticky table": "4 HAProxies with a sticky table",
     }
     for title, router in routers.items():
