@@ -11,6 +11,7 @@ use kvindex_emulator::recording::{
     EngineEndpoints, Faults, Pace, Publisher, PublisherOptions, PublisherStats, Recording,
     ReplayFrames, SeqRange,
 };
+use kvindex_net::{NameOwner, tcp_connector};
 use serde_json::json;
 use tonic::transport::Channel;
 
@@ -153,11 +154,15 @@ async fn connect(server: &str) -> anyhow::Result<Channel> {
             "{server:?} is not a server such as http://127.0.0.1:9590: {error}"
         ))
     })?;
-    endpoint.connect().await.map_err(|error| {
-        let reason = format!("cannot reach {server}: {error}");
-        let server = server.to_owned();
-        Failure::Unreachable { server, reason }.into()
-    })
+    let connector = tcp_connector(NameOwner::Process, None);
+    endpoint
+        .connect_with_connector(connector)
+        .await
+        .map_err(|error| {
+            let reason = format!("cannot reach {server}: {error}");
+            let server = server.to_owned();
+            Failure::Unreachable { server, reason }.into()
+        })
 }
 
 impl PlayArgs {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hyper_util::client::legacy::connect::HttpConnector;
+use kvindex_net::{NameOwner, tcp_connector};
 use tonic::transport::Endpoint;
 
 use crate::address::{Scheme, server_url};
@@ -366,9 +366,7 @@ impl ClientConfig {
             .origin(named.uri().clone())
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_nodelay(true);
+        let tcp = tcp_connector(NameOwner::Process, Some(CONNECT_TIMEOUT));
         if !is_https {
             let channel = endpoint.connect_with_connector_lazy(tcp);
             return Ok(NodeChannel::Connection(channel));

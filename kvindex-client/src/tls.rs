@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use kvindex_net::{CERTIFICATE_RECIPE as RECIPE, Renewable, TlsCause, TlsClient};
+use kvindex_net::{CERTIFICATE_RECIPE as RECIPE, Renewable, TcpConnector, TlsCause, TlsClient};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -80,7 +79,7 @@ impl Tls {
     pub(crate) fn connector(
         &self,
         host: &str,
-        tcp: HttpConnector,
+        tcp: TcpConnector,
         config: Certificates,
     ) -> Result<TlsConnector, String> {
         // IPv6 addresses have brackets in a URI but not in a certificate.
@@ -129,7 +128,7 @@ impl Tls {
 /// its first ones.
 #[derive(Clone)]
 pub(crate) struct TlsConnector {
-    tcp: HttpConnector,
+    tcp: TcpConnector,
     config: Certificates,
     name: ServerName<'static>,
 }

@@ -55,8 +55,10 @@ mod refused_files;
 mod remote;
 mod renewable;
 mod tasks;
+#[cfg(feature = "connect")]
+mod tcp_connector;
 mod text_files;
-#[cfg(feature = "tls")]
+#[cfg(feature = "connect")]
 mod tls_client;
 #[cfg(feature = "trace")]
 pub mod trace;
@@ -77,8 +79,10 @@ pub use prometheus::{MetricSample, metric_samples, metric_value};
 #[cfg(feature = "http")]
 pub use refused_files::RefusedFiles;
 pub use remote::{Http2Settings, Remote, enable_keepalive};
-pub use renewable::Renewable;
+pub use renewable::{Renewable, Renewal};
 pub use tasks::{CaughtPanic, TaskFailure, Tasks, catch_panic, panic_message};
+#[cfg(feature = "connect")]
+pub use tcp_connector::{OwnerResolver, TcpConnector, tcp_connector};
 pub use text_files::{MAX_CREDENTIAL_BYTES, decode_text, read_pem_file, read_text, read_text_file};
-#[cfg(feature = "tls")]
+#[cfg(feature = "connect")]
 pub use tls_client::{CERTIFICATE_RECIPE, TlsCause, TlsClient, tls_provider};

@@ -1,5 +1,7 @@
-//! Credentials from files that may be replaced while the program runs: certificates, tokens and
-//! keys. If the new files are unusable, the previous value stays.
+//! Credentials from files that may be replaced while the program runs: certificates, tokens,
+//! keys and the access file.
+//!
+//! If the new files are unusable, the previous value stays.
 //!
 //! The files are polled, for the reasons in `file_watcher.rs`.
 
@@ -29,15 +31,14 @@ struct Shared<T> {
 }
 
 /// The result of reading the files again.
-pub(crate) enum Renewal {
+#[derive(Debug)]
+pub enum Renewal {
+    /// The files have the contents of the value in use.
     Unchanged,
+    /// A new value is in use.
     Replaced,
     /// The files are unusable for a new reason. For example, only one of a certificate and its key
     /// has been replaced so far.
-    #[cfg_attr(
-        not(feature = "http"),
-        expect(dead_code, reason = "only servers report it")
-    )]
     Refused(String),
     /// The files are unusable for the same reason as before.
     StillRefused,
@@ -55,7 +56,7 @@ impl<T: Clone + Send + 'static> Renewable<T> {
     }
 
     /// Creates a value whose renewal calls `update`, which returns `None` to keep the value.
-    pub(crate) fn with_updates<E: Display>(
+    pub fn with_updates<E: Display>(
         first: T,
         update: impl Fn(&T) -> Result<Option<T>, E> + Send + Sync + 'static,
     ) -> Self {
@@ -98,7 +99,7 @@ impl<T: Clone + Send + 'static> Renewable<T> {
     }
 
     /// Like [`Self::watch`], but passes each result to `report` and logs nothing.
-    pub(crate) async fn watch_with(self, mut report: impl FnMut(Renewal)) {
+    pub async fn watch_with(self, mut report: impl FnMut(Renewal)) {
         loop {
             tokio::time::sleep(READ_INTERVAL).await;
             report(self.renew().await);

@@ -16,12 +16,10 @@ use hyper_rustls::{
     DefaultServerNameResolver, FixedServerNameResolver, HttpsConnector, MaybeHttpsStream,
     ResolveServerName,
 };
-use hyper_util::client::legacy::connect::dns::Name;
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use std::error::Error;
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -32,8 +30,9 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tower::Service;
 
 use super::allowance::{Allowance, CountedSocket};
-use crate::lookup::{NameOwner, look_up};
+use crate::lookup::NameOwner;
 use crate::renewable::Renewable;
+use crate::tcp_connector::{TcpConnector, tcp_connector};
 
 /// Time limit for opening a connection, including the wait for the budget and the TLS handshake.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -115,10 +114,7 @@ impl BudgetedConnector {
                 Reuse::Forbidden,
             ),
         };
-        let mut tcp = HttpConnector::new_with_resolver(OwnerResolver(owner));
-        tcp.set_connect_timeout(self.connect_timeout);
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
+        let tcp = tcp_connector(owner, self.connect_timeout);
         let names: Arc<dyn ResolveServerName + Send + Sync> = match self.shared_name {
             Some(name) => Arc::new(FixedServerNameResolver::new(name)),
             None => Arc::new(DefaultServerNameResolver::default()),
@@ -167,29 +163,9 @@ impl Service<Uri> for BudgetedConnector {
     }
 }
 
-/// A DNS resolver that applies the lookup limits of one `NameOwner`: a tenant, or the process
-/// itself.
-#[derive(Clone)]
-struct OwnerResolver(NameOwner);
-
-impl Service<Name> for OwnerResolver {
-    type Response = std::vec::IntoIter<SocketAddr>;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Self::Response>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, name: Name) -> Self::Future {
-        let owner = self.0.clone();
-        async move { look_up(name.as_str(), &owner).await.map(Vec::into_iter) }.boxed()
-    }
-}
-
 /// Opens TCP connections with an `Allowance`, which limits the bytes that a server may send besides
 /// its responses.
-struct CountingConnector(HttpConnector<OwnerResolver>);
+struct CountingConnector(TcpConnector);
 
 impl Service<Uri> for CountingConnector {
     type Response = TokioIo<CountedSocket>;
