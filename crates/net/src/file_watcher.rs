@@ -1,4 +1,4 @@
-//! Detects changes of files that configure a running node: its settings and its access file.
+//! Detects changes of a running node's settings file.
 //!
 //! The files are read every two seconds and their contents compared. Modification times do not
 //! suffice, because a changed file can have the same one. Neither do notifications of the operating
@@ -28,19 +28,8 @@ impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
         }
     }
 
-    /// Waits until the contents have changed, and returns them. Cancel safe.
-    pub async fn changed(&mut self) -> T {
-        loop {
-            let contents = self.next_read().await;
-            if self.last != contents {
-                self.last = contents.clone();
-                return contents;
-            }
-        }
-    }
-
-    /// Like [`Self::changed`], but waits until two consecutive reads agree. Use it for a file that
-    /// may look valid while it is only partly written.
+    /// Waits until the contents have changed and two consecutive reads agree, because a file may
+    /// look valid while it is only partly written.
     pub async fn changed_and_stable(&mut self) -> T {
         let mut before = None;
         loop {
@@ -76,10 +65,14 @@ mod tests {
         let file = Arc::new(AtomicU32::new(1));
         let read = Arc::clone(&file);
         let mut watcher = FileWatcher::new(0, move || read.load(Ordering::Relaxed));
-        assert_eq!(watcher.changed().await, 1);
-        assert!(timeout(READ_INTERVAL * 5, watcher.changed()).await.is_err());
+        assert_eq!(watcher.changed_and_stable().await, 1);
+        assert!(
+            timeout(READ_INTERVAL * 5, watcher.changed_and_stable())
+                .await
+                .is_err()
+        );
         file.store(2, Ordering::Relaxed);
-        assert_eq!(watcher.changed().await, 2);
+        assert_eq!(watcher.changed_and_stable().await, 2);
     }
 
     #[tokio::test(start_paused = true)]

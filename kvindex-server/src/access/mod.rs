@@ -41,7 +41,6 @@ mod origin;
 mod quota;
 mod token;
 
-use arc_swap::ArcSwap;
 use axum::http::Request;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -65,15 +64,14 @@ pub use token::{NewToken, RandomError, token_sha256};
 use crate::config::{Config, RemoteAccess};
 use capacity::{Account, Capacity};
 use file::AccessTable;
-use kvindex_net::FileWatcher;
-use kvindex_net::{ConnectionInfo, Tasks};
+use kvindex_net::{ConnectionInfo, Renewable, Renewal, Tasks};
 use token::Digest;
 
 /// The tokens and tenants in effect.
 #[derive(Debug)]
 pub(crate) struct Access {
     /// The parsed access file; `None` if none is configured.
-    table: Option<ArcSwap<AccessTable>>,
+    table: Option<Renewable<Arc<AccessTable>>>,
     path: PathBuf,
     remote_access: RemoteAccess,
     open_metrics: bool,
@@ -95,9 +93,9 @@ impl Access {
         let table = match &config.file {
             None => None,
             Some(path) => {
-                let table = AccessTable::parse(&read(path)?, None)?;
-                metrics.set_tokens(&table.names());
-                Some(ArcSwap::from_pointee(table))
+                let table = load_table(path.clone())?;
+                metrics.set_tokens(&table.last().names());
+                Some(table)
             }
         };
         Ok(Self {
@@ -129,7 +127,7 @@ impl Access {
 
     /// Returns a tenant's `max_event_streams`, if the access file sets it.
     pub(crate) fn event_stream_limit(&self, tenant: &str) -> Option<usize> {
-        self.table.as_ref()?.load().max_event_streams(tenant)
+        self.table.as_ref()?.last().max_event_streams(tenant)
     }
 
     pub(crate) fn metrics(&self) -> &AccessMetrics {
@@ -206,7 +204,7 @@ impl Access {
         let header = authorization.ok_or(AuthError::NoToken)?;
         let token = token::parse_bearer(header).ok_or(AuthError::NoBearer)?;
         let token = table
-            .load()
+            .last()
             .find(&Digest::from_token(token))
             .ok_or(AuthError::NoSuchToken)?;
         if token.has_expired() {
@@ -225,7 +223,7 @@ impl Access {
             return Ok(caller.clone());
         };
         let token = table
-            .load()
+            .last()
             .find(&token.digest)
             .ok_or(AuthError::NoSuchToken)?;
         if token.has_expired() {
@@ -259,24 +257,21 @@ impl Access {
         self.version.subscribe()
     }
 
-    /// Applies a changed access file. If it is invalid, the previous one stays in effect.
-    fn reload(&self, table: &ArcSwap<AccessTable>, text: Result<String, String>) {
-        let parse = |text: String| {
-            AccessTable::parse(&text, Some(&table.load())).map_err(|error| error.to_string())
-        };
-        match text.and_then(parse) {
-            Ok(new) => {
+    /// Reports a read of the access file. If the file is invalid, the previous one stays in effect.
+    fn record_renewal(&self, table: &AccessTable, renewal: Renewal) {
+        match renewal {
+            Renewal::Unchanged => self.metrics.record_unchanged_file(),
+            Renewal::Replaced => {
                 self.metrics.record_accepted_reload();
-                tracing::info!(path = %self.path.display(), tokens = new.len(), "access file reloaded");
-                let new = Arc::new(new);
-                table.store(Arc::clone(&new));
-                self.metrics.set_tokens(&new.names());
+                tracing::info!(path = %self.path.display(), tokens = table.len(), "access file reloaded");
+                self.metrics.set_tokens(&table.names());
                 self.version.send_modify(|version| *version += 1);
             }
-            Err(error) => {
+            Renewal::Refused(error) => {
                 self.metrics.record_refused_reload();
                 tracing::error!(path = %self.path.display(), %error, "reloading the access file failed; the previous one stays in effect");
             }
+            Renewal::StillRefused => {}
         }
     }
 
@@ -289,17 +284,21 @@ impl Access {
 
     async fn reload_on_changes(self: Arc<Self>) {
         let Some(table) = &self.table else { return };
-        let in_effect = table.load().source().to_owned();
-        let path = self.path.clone();
-        // Convert errors to strings so that they can be compared, and a repeated error is reported
-        // only once.
-        let mut file = FileWatcher::new(Ok(in_effect), move || {
-            read(&path).map_err(|error| error.to_string())
-        });
-        loop {
-            self.reload(table, file.changed().await);
-        }
+        let report = |renewal| self.record_renewal(&table.last(), renewal);
+        table.clone().watch_with(report).await;
     }
+}
+
+/// Reads the access file. Its renewals keep the usage of the limits that do not change.
+fn load_table(path: PathBuf) -> Result<Renewable<Arc<AccessTable>>, AccessError> {
+    let first = AccessTable::parse(&read(&path)?, None)?;
+    Ok(Renewable::with_updates(Arc::new(first), move |in_use| {
+        let text = read(&path)?;
+        if text == in_use.source() {
+            return Ok(None);
+        }
+        AccessTable::parse(&text, Some(in_use)).map(|table| Some(Arc::new(table)))
+    }))
 }
 
 /// Returns the text of the access file.
