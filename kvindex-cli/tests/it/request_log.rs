@@ -174,6 +174,20 @@ fn error_for_an_unknown_model_names_the_flag() {
 }
 
 #[test]
+fn error_for_a_missing_model_names_the_flag_and_other_errors_do_not() {
+    let (_engine, node) = start_renderer(MESSAGES_FIRST, 16, |_| None);
+    node.json(&["register", "other", "--model", "other"]);
+    let command = ["match", "--request", "-", "--server", &node.url];
+    let names_flag = |request| {
+        let Finished { code, err, .. } = run_with_input(&command, request);
+        assert_ne!(code, 0, "{request}");
+        err.contains("choose one with --model")
+    };
+    assert!(names_flag(r#"{"prompt": "Hello"}"#));
+    assert!(!names_flag(r#"{"model": "other", "no_prompt": 1}"#));
+}
+
+#[test]
 fn token_ids_get_positions_and_bad_lines_are_skipped() {
     let node = filled(&[]);
     let ids = |time| format!("[{},{time},{}]", tokens(2), tokens(40));
