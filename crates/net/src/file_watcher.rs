@@ -1,6 +1,6 @@
 //! Detects changes of a running node's settings file.
 //!
-//! The files are read every two seconds and their contents compared. Modification times do not
+//! The file is read every two seconds and its contents compared. Modification times do not
 //! suffice, because a changed file can have the same one. Neither do notifications of the operating
 //! system: network file systems send none, and Kubernetes replaces a symbolic link in the path of a
 //! mounted file instead of the file.

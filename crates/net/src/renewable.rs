@@ -35,6 +35,8 @@ struct Shared<T> {
 pub enum Renewal {
     /// The files have the contents of the value in use.
     Unchanged,
+    /// They have those contents again, after a refusal.
+    Restored,
     /// A new value is in use.
     Replaced,
     /// The files are unusable for a new reason. For example, only one of a certificate and its key
@@ -127,6 +129,7 @@ impl<T: Clone> Shared<T> {
         let error = updated.as_ref().err().cloned();
         let previous_error = std::mem::replace(&mut *self.last_error.lock(), error);
         match updated {
+            Ok(None) if previous_error.is_some() => Renewal::Restored,
             Ok(None) => Renewal::Unchanged,
             Ok(Some(value)) => {
                 *self.last.lock() = value;

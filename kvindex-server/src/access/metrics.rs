@@ -84,11 +84,6 @@ impl AccessMetrics {
         self.record_reload("taken");
     }
 
-    /// Records that the file is the one in effect, which it may be again after a refusal.
-    pub(super) fn record_unchanged_file(&self) {
-        self.refused_files.remove("access_file");
-    }
-
     pub(super) fn record_refused_reload(&self) {
         self.refused_files.insert("access_file");
         self.record_reload("refused");

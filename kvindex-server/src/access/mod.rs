@@ -260,8 +260,7 @@ impl Access {
     /// Reports a read of the access file. If the file is invalid, the previous one stays in effect.
     fn record_renewal(&self, table: &AccessTable, renewal: Renewal) {
         match renewal {
-            Renewal::Unchanged => self.metrics.record_unchanged_file(),
-            Renewal::Replaced => {
+            Renewal::Replaced | Renewal::Restored => {
                 self.metrics.record_accepted_reload();
                 tracing::info!(path = %self.path.display(), tokens = table.len(), "access file reloaded");
                 self.metrics.set_tokens(&table.names());
@@ -271,7 +270,7 @@ impl Access {
                 self.metrics.record_refused_reload();
                 tracing::error!(path = %self.path.display(), %error, "reloading the access file failed; the previous one stays in effect");
             }
-            Renewal::StillRefused => {}
+            Renewal::Unchanged | Renewal::StillRefused => {}
         }
     }
 

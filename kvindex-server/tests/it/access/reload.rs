@@ -72,6 +72,19 @@ async fn valid_access_file_is_reloaded_and_invalid_one_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn file_that_is_restored_after_a_refusal_counts_as_taken() {
+    let root = token("root", ALL, "*", "");
+    let node = Guarded::start(&root).await;
+    for (text, result) in [("no toml", "refused"), (root.as_str(), "taken")] {
+        node.file.write(text);
+        wait::until("the reload is counted", async || {
+            wait::equal(reloads(&node, result).await, 1)
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reload_does_not_reset_rate_limits() {
     let root = token("root", ALL, "*", "");
     let limited = token("limited", "read", "*", "queries_per_s = 1\nburst = 1000");

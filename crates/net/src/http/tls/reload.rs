@@ -49,7 +49,7 @@ pub(super) fn load<T: Send + Sync + 'static>(
     let reload = certificate
         .clone()
         .watch_with(move |renewal| match renewal {
-            Renewal::Unchanged => metrics.refused_files().remove(&file),
+            Renewal::Unchanged | Renewal::Restored => metrics.refused_files().remove(&file),
             Renewal::Replaced => {
                 metrics.refused_files().remove(&file);
                 metrics.reload_taken(listener);
