@@ -7,7 +7,7 @@ use kvindex_client::v1::{self, PromptItem};
 use kvindex_client::{CallError, Client, PromptHashes, PromptTokens};
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_PROMPT_TOKENS};
 use kvindex_core::worker::DEFAULT_TENANT;
-use kvindex_engines::{Api, RequestBody};
+use kvindex_engines::Api;
 use kvindex_server::config::PoolConfig;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -467,29 +467,16 @@ impl PromptConverter<'_> {
         }
     }
 
-    /// Returns true if the node has refused `request` because it knows no such model, or cannot
-    /// choose among its models.
-    async fn needs_model_flag(&self, request: &v1::TokenizeRequest, code: Code) -> bool {
-        if !matches!(code, Code::NotFound | Code::InvalidArgument) {
-            return false;
-        }
-        let Ok(known) = self.args.models(self.client, self.server).await else {
-            return false;
-        };
-        if code == Code::NotFound {
-            return !known.is_empty();
-        }
-        let Ok(body) = RequestBody::parse(&request.request.clone().into()) else {
-            return false;
-        };
-        let is_named = body.model().is_some_and(|name| known.contains(&name));
-        known.len() > 1 && request.model.is_empty() && !is_named
-    }
-
     async fn call(&self, request: v1::TokenizeRequest) -> anyhow::Result<v1::TokenizeResponse> {
-        let mut response = self.client.tokenize(request.clone()).await;
-        if let Err(CallError::Refused { code, message, .. }) = &mut response
-            && self.needs_model_flag(&request, *code).await
+        let mut response = self.client.tokenize(request).await;
+        // The API promises that a message begins with its field.
+        if let Err(CallError::Refused { message, .. }) = &mut response
+            && message.starts_with("model: ")
+            && self
+                .args
+                .models(self.client, self.server)
+                .await
+                .is_ok_and(|known| !known.is_empty())
         {
             message.push_str("; choose one with --model");
         }

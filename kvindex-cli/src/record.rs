@@ -132,11 +132,10 @@ async fn describe_engine(args: &RecordArgs) -> anyhow::Result<WorkerDefinition> 
         engine_key_file: args.engine_key_file.clone(),
         ..Config::defaults()
     };
-    let described = Engines::open(&config)?.complete(&stated, None).await;
-    // If the engine does not respond, the error suggests `--model` and `--endpoint`. Remove that
-    // advice, because it applies only to `register`.
-    let without_flags = |message: &str| message.replace(", or give --model and --endpoint", "");
-    described.map_err(|error| anyhow::anyhow!(without_flags(&error.message)))
+    // The usual advice names flags of `register`.
+    let engines = Engines::open(&config)?;
+    let described = engines.complete_or_advise(&stated, None, "").await;
+    described.map_err(|error| anyhow::anyhow!(error.message))
 }
 
 fn recorder_options(

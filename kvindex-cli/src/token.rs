@@ -2,7 +2,7 @@
 //! digest of the token.
 
 use clap::{Args, Subcommand};
-use kvindex_server::{NewToken, check_access};
+use kvindex_server::{AccessError, NewToken, check_access};
 use serde::Serialize;
 use std::fmt::Write;
 use std::process::ExitCode;
@@ -63,8 +63,13 @@ pub(crate) fn run(args: TokenArgs, format: Output) -> anyhow::Result<ExitCode> {
     let TokenCommand::New(args) = args.command;
     let token = NewToken::generate()?;
     let entry = args.to_toml(&token.sha256())?;
-    check_access(&entry).map_err(|error| {
-        failure::usage(error.to_string().replace("access.file: tokens[0].", "--"))
+    check_access(&entry).map_err(|error| match error {
+        // Each field of the entry has a flag of its name.
+        AccessError::InvalidField { at, reason } => failure::usage(format!(
+            "--{}: {reason}",
+            at.trim_start_matches("tokens[0].")
+        )),
+        error => failure::usage(error.to_string()),
     })?;
     match format {
         Output::Json => output::json_line(&TokenOutput {

@@ -185,6 +185,7 @@ fn error_for_a_missing_model_names_the_flag_and_other_errors_do_not() {
     };
     assert!(names_flag(r#"{"prompt": "Hello"}"#));
     assert!(!names_flag(r#"{"model": "other", "no_prompt": 1}"#));
+    assert!(!names_flag(r#"{"no_prompt": 1}"#));
 }
 
 #[test]

@@ -167,6 +167,9 @@ fn track_error<'de, T: Deserialize<'de>>(from: impl Deserializer<'de>) -> Path {
     track.path()
 }
 
+/// What a list of numbers tells serde that it expects.
+const A_LIST: &str = "a list";
+
 /// Converts a parse error to a refusal that names the field; `None` if the error concerns no field.
 /// serde exposes the error kind only in the message.
 fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
@@ -178,7 +181,7 @@ fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
     }
     let reason = match message {
         _ if message.starts_with("invalid value") => "out_of_range",
-        _ if message.contains("expected a list") => "not_array",
+        _ if message.contains(&format!("expected {A_LIST}")) => "not_array",
         _ => "invalid_type",
     };
     match path.into_iter().collect::<Vec<_>>()[..] {
@@ -251,7 +254,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for NumbersVisitor<T> {
     type Value = Numbers<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a list")
+        f.write_str(A_LIST)
     }
 
     fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Numbers<T>, E> {

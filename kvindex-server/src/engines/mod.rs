@@ -226,12 +226,24 @@ impl Engines {
         worker: &'a WorkerDefinition,
         registered: Option<&'a WorkerDefinition>,
     ) -> BoxFuture<'a, Result<WorkerDefinition, FieldError>> {
+        self.complete_or_advise(worker, registered, ", or give --model and --endpoint")
+    }
+
+    /// Like [`Self::complete`], with `advice` after the cause if the engine does not respond.
+    ///
+    /// # Errors
+    /// Like [`Self::complete`].
+    pub fn complete_or_advise<'a>(
+        &'a self,
+        worker: &'a WorkerDefinition,
+        registered: Option<&'a WorkerDefinition>,
+        advice: &'a str,
+    ) -> BoxFuture<'a, Result<WorkerDefinition, FieldError>> {
         Box::pin(async move {
             let completed = self.ask_and_complete(worker, registered).await;
             completed.map_err(|error| match error {
                 CompletionError::NotDescribed { address, reason } => {
-                    let message = format!("{address}: {reason}, or give --model and --endpoint");
-                    FieldError::new("address", message)
+                    FieldError::new("address", format!("{address}: {reason}{advice}"))
                 }
                 CompletionError::Unusable(error) => error,
             })
