@@ -258,6 +258,7 @@ impl Forwarding<'_> {
             } else {
                 (Bytes::new(), Some(head.status))
             };
+            // Send `start` even if it is empty. On HTTP/2, an error then waits for the headers.
             let body = Body::from_stream(stream::iter([Ok(start)]).chain(rest));
             let failure = error_status.and_then(|status| status_rules.retried_failure(status));
             Ok((Response::from_parts(head, body), failure))

@@ -177,7 +177,7 @@ async fn continuation(response: Response, error_form: Option<ErrorForm>) -> Body
     }
     match error_form {
         Some(form) => Body::from(form.event(&extract_error(response).await, 0)),
-        None => Body::from_stream(stream::once(async { Err::<Bytes, _>(break_off().await) })),
+        None => Body::from_stream(stream::iter([Err::<Bytes, _>(break_off())])),
     }
 }
 

@@ -71,10 +71,7 @@ pub(super) fn relay(
 }
 
 /// Returns the error that makes the server abort a response.
-pub(super) async fn break_off() -> io::Error {
-    // Yield once, so that the server sends its buffered bytes before the error. It does so only
-    // while the body is pending.
-    tokio::task::yield_now().await;
+pub(super) fn break_off() -> io::Error {
     io::Error::other("the response is incomplete")
 }
 
@@ -83,7 +80,7 @@ impl RelayState {
         loop {
             let mut relay = match self {
                 Self::Passing(relay) => relay,
-                Self::BreakingOff => return Some((Err(break_off().await), Self::Ended)),
+                Self::BreakingOff => return Some((Err(break_off()), Self::Ended)),
                 Self::Ended => return None,
             };
             let (bytes, state) = match relay.read().await {

@@ -285,16 +285,22 @@ fn header_bytes(headers: &HeaderMap) -> usize {
 mod tests {
     use super::*;
     use crate::budget::DEFAULT_MEMORY_BUDGET_BYTES;
+    use axum::body::Body;
+    use axum::http::StatusCode;
     use axum::routing::post;
+    use futures_util::{StreamExt, stream};
+    use hyper::client::conn::{http1, http2};
+    use hyper_util::rt::TokioExecutor;
+    use std::io;
     use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 
     /// HPACK for `POST` to `http` and `/`.
     const POST: [u8; 3] = [0x83, 0x86, 0x84];
 
-    /// Starts an HTTP/2 connection whose socket holds 1 KiB.
-    async fn connect(routes: Routes) -> (Arc<Budget>, DuplexStream) {
+    /// Starts a connection whose socket holds 1 KiB.
+    fn open(routes: Routes) -> (Arc<Budget>, DuplexStream) {
         let budget = Budget::new(DEFAULT_MEMORY_BUDGET_BYTES);
-        let (mut client, socket) = duplex(1024);
+        let (client, socket) = duplex(1024);
         let server = Server {
             routes,
             tls: None,
@@ -306,6 +312,12 @@ mod tests {
                 .serve_http(Box::new(socket), stopping.subscribe())
                 .await;
         }));
+        (budget, client)
+    }
+
+    /// Starts an HTTP/2 connection.
+    async fn connect(routes: Routes) -> (Arc<Budget>, DuplexStream) {
+        let (budget, mut client) = open(routes);
         client
             .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
             .await
@@ -343,6 +355,46 @@ mod tests {
                 if is_read { slots == 0 } else { slots > 2800 },
                 "{is_read}: {slots}"
             );
+        }
+    }
+
+    /// Returns the response to a `POST` to `/`, as a client sees it.
+    async fn call(routes: Routes, is_http2: bool) -> hyper::Result<Response<Incoming>> {
+        let socket = TokioIo::new(open(routes).1);
+        let request = Request::post("http://a/").body(Body::empty()).unwrap();
+        if is_http2 {
+            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), socket).await?;
+            tokio::spawn(connection);
+            sender.send_request(request).await
+        } else {
+            let (mut sender, connection) = http1::handshake(socket).await?;
+            tokio::spawn(connection);
+            sender.send_request(request).await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_gets_the_status_and_all_bytes_of_a_body_that_breaks() {
+        let bodies: [&[&str]; 4] = [&[], &[""], &["a"], &["", "a", "b"]];
+        for is_http2 in [false, true] {
+            for chunks in bodies {
+                let case = format!("HTTP/2: {is_http2}, {chunks:?}");
+                let handler = async move || {
+                    let items = chunks.iter().map(|chunk| Ok(*chunk));
+                    let items = items.chain([Err(io::Error::other("broken"))]);
+                    let body = Body::from_stream(stream::iter(items));
+                    (StatusCode::INTERNAL_SERVER_ERROR, body)
+                };
+                let routes = Routes::new().route("/", post(handler));
+                let response = call(routes, is_http2).await.expect(&case);
+                assert_eq!(response.status(), 500, "{case}");
+                let mut body = Body::new(response.into_body()).into_data_stream();
+                let mut received = Vec::new();
+                while let Ok(chunk) = body.next().await.expect("the body is aborted") {
+                    received.extend(chunk);
+                }
+                assert_eq!(received, chunks.concat().as_bytes(), "{case}");
+            }
         }
     }
 

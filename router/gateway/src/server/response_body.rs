@@ -5,6 +5,8 @@
 //! stream's task outlives its data, and ending the lease frees that data too.
 
 use axum::body::{Body, Bytes};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use std::pin::Pin;
@@ -29,6 +31,9 @@ pub(super) struct LeasedBody {
     /// The final item (trailers, error or end of body), held back until the earlier chunks are
     /// written.
     last: Option<BodyItem>,
+    /// Delays an error by one yield, so that hyper can write the status and headers. An error
+    /// discards everything unwritten.
+    before_error: Option<BoxFuture<'static, ()>>,
 }
 
 struct UnreadBytes {
@@ -80,6 +85,7 @@ impl LeasedBody {
             body,
             unread: Arc::new(unread),
             last: None,
+            before_error: None,
         }
     }
 
@@ -110,8 +116,17 @@ impl HttpBody for LeasedBody {
                         frame.map_data(|data| UnreadPiece::wrap(data, &self.unread))
                     )));
                 }
-                last => self.last = Some(last),
+                last => {
+                    if matches!(last, Some(Err(_))) {
+                        self.before_error = Some(tokio::task::yield_now().boxed());
+                    }
+                    self.last = Some(last);
+                }
             }
+        }
+        if let Some(delay) = &mut self.before_error {
+            ready!(delay.poll_unpin(context));
+            self.before_error = None;
         }
         // Do not wait for the earlier chunks to be written if the lease has ended: the task is not
         // polled again, so it must finish its error message now.
