@@ -98,6 +98,10 @@ impl RecentPrompts {
         let Some(prompt) = self.0.iter_mut().find(|prompt| prompt.id == id) else {
             return false;
         };
+        // The index cannot confirm a prompt that it did not look up. Only its end expires it.
+        if prompt.visible_tokens == 0 {
+            return false;
+        }
         if tokens < prompt.visible_tokens {
             return now < prompt.indexed_at;
         }

@@ -1,11 +1,12 @@
 //! Prefixes that several requests share: which are copied to further engines, and which stay where
 //! they are.
 
+use kvindex_scheduler::{EngineId, Request};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Hardware, Job, USUAL};
-use crate::rig::{Rig, SECOND, cached, request};
+use crate::rig::{Rig, SECOND, TICK, cached, empty, request};
 
 #[test]
 fn equal_prompts_are_computed_once_by_an_idle_fleet() {
@@ -16,6 +17,34 @@ fn equal_prompts_are_computed_once_by_an_idle_fleet() {
         fleet.drain();
         let [first, second] = jobs.map(|job| fleet.jobs[job].engine);
         assert_eq!(first, second, "{tokens} tokens");
+    }
+}
+
+#[test]
+fn equal_prompts_share_an_idle_fleets_engine_at_any_distance_in_time() {
+    const TOKENS: u32 = 12_000;
+    for has_events in [true, false] {
+        let mut offer = empty(2);
+        if !has_events {
+            offer.unseen_caches = offer.candidates.engines().clone();
+        }
+        let request = Request {
+            known_tokens: if has_events { TOKENS } else { 0 },
+            ..request(1, TOKENS)
+        };
+        for ticks in 0..20 {
+            let mut rig = Rig::new(2);
+            let first = rig.send(request.clone(), &offer);
+            let id = rig.last();
+            for _ in 0..ticks {
+                rig.pass(TICK);
+                // As a node does, while the index shows nothing of the prompt.
+                let _ = rig.scheduler.record_cached(rig.now, id, EngineId(first), 0);
+            }
+            let _ = rig.submit(request.clone(), &offer);
+            let other = rig.load(1 - first);
+            assert_eq!(other.requests, 0, "events: {has_events}, {ticks} ticks");
+        }
     }
 }
 
