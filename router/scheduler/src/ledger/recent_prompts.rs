@@ -98,7 +98,8 @@ impl RecentPrompts {
         let Some(prompt) = self.0.iter_mut().find(|prompt| prompt.id == id) else {
             return false;
         };
-        // The index cannot confirm a prompt that it did not look up. Only its end expires it.
+        // The index cannot confirm a prompt that was routed without a lookup. Such a prompt expires
+        // `UNCONFIRMED_TIME` after its prefill ends.
         if prompt.visible_tokens == 0 {
             return false;
         }

@@ -21,7 +21,7 @@ fn equal_prompts_are_computed_once_by_an_idle_fleet() {
 }
 
 #[test]
-fn equal_prompts_share_an_idle_fleets_engine_at_any_distance_in_time() {
+fn equal_prompt_joins_the_first_at_any_time_of_its_prefill() {
     const TOKENS: u32 = 12_000;
     for has_events in [true, false] {
         let mut offer = empty(2);
@@ -42,8 +42,11 @@ fn equal_prompts_share_an_idle_fleets_engine_at_any_distance_in_time() {
                 let _ = rig.scheduler.record_cached(rig.now, id, EngineId(first), 0);
             }
             let _ = rig.submit(request.clone(), &offer);
-            let other = rig.load(1 - first);
-            assert_eq!(other.requests, 0, "events: {has_events}, {ticks} ticks");
+            // The second request may wait in the queue until the first prefill ends.
+            rig.end_prefill(id);
+            rig.dispatch();
+            let requests = rig.load(first).requests;
+            assert_eq!(requests, 2, "events: {has_events}, {ticks} ticks");
         }
     }
 }
