@@ -1,4 +1,4 @@
-"""Lints each shell script, JavaScript and CSS file that is newer than the release, and type-checks new Python.
+"""Lints each shell script, JavaScript and CSS file that is newer than the first release, and type-checks new Python.
 
 Clippy and ruff already lint all Rust and Python, and the step `go` checks all Go. Older files are left as they are.
 """
@@ -9,8 +9,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from released import RELEASED, ROOT, git
+from released import FROZEN, ROOT, git
 
+FIRST_RELEASE = next(iter(FROZEN))
 SHELL_SHEBANG = re.compile(rb"#!.*\b(ba)?sh\b")
 RUN_MYPY = (
     "import sys; sys.path.append(sys.argv.pop(1)); from mypy.main import main; main()"
@@ -18,9 +19,9 @@ RUN_MYPY = (
 
 
 def new_files() -> list[Path]:
-    """Returns the files that the release did not have, also under another name."""
+    """Returns the files that the first release did not have, also under another name."""
     added = git(
-        "diff", "-z", "--name-only", "--find-renames", "--diff-filter=A", RELEASED
+        "diff", "-z", "--name-only", "--find-renames", "--diff-filter=A", FIRST_RELEASE
     )
     untracked = git("ls-files", "-z", "--others", "--exclude-standard")
     return [Path(name) for name in (added + untracked).split("\0") if name]

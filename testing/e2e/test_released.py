@@ -8,8 +8,9 @@ import threading
 
 import pytest
 
-from rig import KVINDEX, builds, processes, stored, tools
+from rig import KVINDEX, builds, hybrid_history, processes, stored, tools
 from rig.background import repeating
+from rig.history import SNAPSHOT_FLAGS, History, queries
 from rig.node import start_cluster
 from rig.processes import until
 from rig.publisher import BLOCKS_PER_BATCH, Publisher
@@ -36,7 +37,7 @@ class Clients:
         self.serving = set(nodes)
         self.lock = threading.Lock()
         self.count = 0
-        self.queries = list(stored.queries())
+        self.queries = [*queries(), *hybrid_history.queries()]
         for node in nodes:
             # A linearizable query waits until the node has applied all entries.
             node.call("/v1/match", self.queries[0])
@@ -64,59 +65,20 @@ def digests(node):
     return tuple(shard["digest"] for shard in shards)
 
 
-class Hybrids:
-    """Pushes the events that the two programs would apply differently by their newest rules."""
-
-    WORKERS = {
-        "gemma": {"model": "gemma"},
-        "llama-4": {"model": "llama-4"},
-        "hierarchical": {"model": "hierarchical", "engine": "sglang"},
-    }
-
-    def __init__(self, node):
-        self.history = stored.History()
-        self.prompts = itertools.count(1)
-        for worker, fields in self.WORKERS.items():
-            node.change("/v1/workers", {"worker_id": worker} | fields)
-
-    def push(self, node):
-        """Returns the matched tokens of a new prompt in each model, after an eviction."""
-        prompt = next(self.prompts)
-        full = stored.stored(prompt, 0, 64, **stored.FULL)
-        window_part = stored.removed(prompt, 56) | {"group_idx": 1}
-        chunked = {"group_idx": 1, "kv_cache_spec_kind": "chunked_local_attention"}
-        on_host = stored.stored(prompt, 0, 64, medium="CPU")
-        batches = {
-            "gemma": [*stored.small_blocks(prompt, 0, 64), window_part],
-            "llama-4": [full, stored.stored(prompt, 0, 64, **chunked)],
-            "hierarchical": [
-                on_host,
-                on_host,
-                stored.removed(prompt, 64) | {"medium": "CPU"},
-            ],
-        }
-        found = {}
-        for worker, events in batches.items():
-            node.change("/v1/publish", self.history.batch(worker, events))
-            asked = {"model": worker, "token_ids": stored.tokens(prompt)}
-            query = {"prompt": asked, "consistency": "linearizable", "lengths": False}
-            (row,) = node.call("/v1/match", query)["workers"]
-            found[worker] = row["matched_tokens"], "unknown_groups" in row["doubts"]
-        return found
-
-
 def test_rolling_upgrade_with_a_rollback_loses_no_block_and_fails_no_query(record):
-    nodes = start_cluster(*stored.SNAPSHOT_FLAGS, program=RELEASED)
+    nodes = start_cluster(*SNAPSHOT_FLAGS, program=RELEASED)
     first, second, third = nodes
     first_data_dir = min(processes.folder().glob("data-*"))
-    history = stored.History()
+    history = History()
+    until("the cluster has version 2", lambda: first.metric("cluster_version") == 2)
     history.write_first_part(first)
+    hybrid_history.register(first, history)
+    hybrid_history.write_prompt(first, history, 1)
     history.cause_snapshots(first, first_data_dir)
     history.write_second_part(first)
     clients = Clients(nodes)
     assert any(length for rows in clients.expected for length, _ in rows.values())
-    hybrids = Hybrids(first)
-    by_version_1 = hybrids.push(first)
+    prompts = itertools.count(3)
     pushed_entries = first.metric("index_entries")
 
     def replace_under_load(node, program):
@@ -133,30 +95,20 @@ def test_rolling_upgrade_with_a_rollback_loses_no_block_and_fails_no_query(recor
     def push_hybrids(node):
         nonlocal pushed_entries
         before = node.metric("index_entries")
-        found = hybrids.push(node)
+        hybrid_history.write_prompt(node, history, next(prompts))
         pushed_entries += node.metric("index_entries") - before
         until("the digests are equal", lambda: len(set(map(digests, nodes))) == 1)
-        return found
 
     with Publisher(ENGINES) as engines, repeating(engines.answer_replays, 0.01):
         engines.register(first, "streaming")
         replace_under_load(first, KVINDEX)
-        assert push_hybrids(first) == by_version_1
+        push_hybrids(first)
         # The released program must also read the snapshots that this one writes.
         history.cause_snapshots(first, first_data_dir)
         replace_under_load(first, RELEASED)
         for node in first, second, third:
             replace_under_load(node, KVINDEX)
-        until(
-            "all nodes have version 2",
-            lambda: all(each.metric("cluster_version") == 2 for each in nodes),
-        )
-        assert push_hybrids(first) == {
-            # A window ends this match, and it could be a drafter's.
-            "gemma": (48, True),
-            "llama-4": (64, False),
-            "hierarchical": (48, False),
-        }
+        push_hybrids(first)
     record(
         f"{clients.count} queries, none failed; {engines.batches} batches, none lost"
     )

@@ -6,6 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use flate2::read::GzDecoder;
+use kvindex_core::internal::Version;
 use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{Process, ServerProcess};
@@ -21,13 +22,21 @@ const DIRECTORIES: [&str; 4] = [
     "sled-snapshots",
 ];
 
+/// The further data directories in the sets from version 2 on.
+const LATER_DIRECTORIES: [&str; 3] = [
+    "segments-risen-log",
+    "sled-risen-snapshots",
+    "segments-evicted-log",
+];
+
 /// The files that one program has written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DataSet(&'static str);
 
 pub(crate) const VERSION_1: DataSet = DataSet("v1");
 const OLDER_LAYOUT: DataSet = DataSet("v0");
-const ALL_SETS: [DataSet; 2] = [OLDER_LAYOUT, VERSION_1];
+const VERSION_2: DataSet = DataSet("v2");
+const ALL_SETS: [DataSet; 3] = [OLDER_LAYOUT, VERSION_1, VERSION_2];
 
 impl DataSet {
     fn path(self, name: &str) -> PathBuf {
@@ -165,12 +174,11 @@ fn serve_until_ready(flags: &[&str]) -> ServerProcess {
     node
 }
 
-/// The digests pin their formula, and the rules by which entries of version 1 are applied.
-#[test]
-fn directories_of_version_1_hold_the_same_blocks_and_digests() {
-    for name in DIRECTORIES.into_iter().chain(["real-events"]) {
-        let (blocks, totals) = VERSION_1.directory(name).dump();
-        let recorded = VERSION_1.json_lines(&format!("{name}/dump.jsonl.gz"));
+/// The digests pin their formula, and the rules by which the version's entries are applied.
+fn assert_same_blocks_and_digests(set: DataSet, names: &[&'static str]) {
+    for &name in names.iter().chain(&["real-events"]) {
+        let (blocks, totals) = set.directory(name).dump();
+        let recorded = set.json_lines(&format!("{name}/dump.jsonl.gz"));
         let (recorded_blocks, recorded_totals) = split_totals(recorded);
         assert!(!blocks.is_empty());
         assert_kept(name, &recorded_blocks.into(), &blocks.into());
@@ -180,27 +188,69 @@ fn directories_of_version_1_hold_the_same_blocks_and_digests() {
     }
 }
 
-/// The further events are applied by the rules of the newest version. These store more about gaps
-/// and small blocks, so the digests are compared only before those events.
-#[test]
-fn directories_of_version_1_give_the_same_answers_also_after_further_events() {
-    for name in DIRECTORIES {
-        let directory = VERSION_1.directory(name);
+/// The further events are applied by the rules of the newest version, and at the present time. So
+/// the digests, and the marks that end after a time, are compared only before those events.
+fn assert_same_answers_also_after_further_events(set: DataSet, names: &[&'static str]) {
+    for &name in names {
+        let directory = set.directory(name);
         let node = serve_until_ready(&directory.flags());
         wait::until_blocking("the node has raised its version", || {
             let metrics = Request::get(format!("{}/metrics", node.url)).send_blocking();
-            !metrics.text().contains("kvindex_cluster_version 1\n")
+            let newest = format!("kvindex_cluster_version {}\n", Version::NEWEST);
+            metrics.text().contains(&newest)
         });
         let mut has_further_events = false;
-        for call in VERSION_1.json_lines(&format!("{name}/calls.jsonl.gz")) {
+        for mut call in set.json_lines(&format!("{name}/calls.jsonl.gz")) {
             has_further_events |= call["path"] == "/v1/publish";
             if has_further_events && call["path"] == "/v1/cluster?digests=true" {
                 continue;
+            }
+            if has_further_events {
+                remove_field(&mut call["answer"], "shows_evictions");
             }
             let what = format!("{name}: {} {}", call["path"], call["body"]);
             assert_kept(&what, &call["answer"], &repeat(&node, &call));
         }
     }
+}
+
+/// Removes a field from all objects in a value.
+fn remove_field(value: &mut Value, field: &str) {
+    match value {
+        Value::Object(fields) => {
+            fields.remove(field);
+            for inner in fields.values_mut() {
+                remove_field(inner, field);
+            }
+        }
+        Value::Array(items) => {
+            for inner in items {
+                remove_field(inner, field);
+            }
+        }
+        _ => {}
+    }
+}
+
+#[test]
+fn directories_of_version_1_hold_the_same_blocks_and_digests() {
+    assert_same_blocks_and_digests(VERSION_1, &DIRECTORIES);
+}
+
+#[test]
+fn directories_of_version_1_give_the_same_answers_also_after_further_events() {
+    assert_same_answers_also_after_further_events(VERSION_1, &DIRECTORIES);
+}
+
+#[test]
+fn directories_of_version_2_hold_the_same_blocks_and_digests() {
+    assert_same_blocks_and_digests(VERSION_2, &[&DIRECTORIES[..], &LATER_DIRECTORIES].concat());
+}
+
+#[test]
+fn directories_of_version_2_give_the_same_answers_also_after_further_events() {
+    let names = [&DIRECTORIES[..], &LATER_DIRECTORIES].concat();
+    assert_same_answers_also_after_further_events(VERSION_2, &names);
 }
 
 #[test]

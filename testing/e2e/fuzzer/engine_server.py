@@ -12,8 +12,8 @@ POLL_SECONDS = 0.1
 class EngineServer(ThreadingHTTPServer):
     """Answers GET requests for the paths of `routes` until it is closed. All other requests get the status 404."""
 
-    def __init__(self, routes: dict[str, str]) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+    def __init__(self, routes: dict[str, str], port: int = 0) -> None:
+        super().__init__(("127.0.0.1", port), Handler)
         self.routes = routes
         self.address = f"127.0.0.1:{self.server_port}"
         threading.Thread(

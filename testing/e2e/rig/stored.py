@@ -1,6 +1,6 @@
 """Lets a kvindex binary write a set of stored data, with its own answers. See testing/stored/README.md.
 
-python -m rig.stored PROGRAM FOLDER
+python -m rig.stored PROGRAM EARLIER_SET FOLDER
 """
 
 import argparse
@@ -9,13 +9,11 @@ import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-from rig import ROOT, processes, web
+from rig import ROOT, hybrid_history, processes, web
+from rig.history import SNAPSHOT_FLAGS, History, Json, queries
 from rig.node import Node
 from rig.processes import ports, until
-
-type Json = Any
 
 CASES = ROOT / "crates/emulator/cases"
 # Real engines with each kind of layout, tier and report mode.
@@ -29,182 +27,8 @@ RECORDINGS = [
     "offload-cpu-chunk4",
     "offload-mamba-chunk2-small-v0.35.0",
 ]
-BLOCK = 16
-SNAPSHOT_FLAGS = ["--cluster-snapshot-log", "1MiB"]
 # Fields that depend on the time, or are texts for people.
 UNSTABLE = {"lag_ms", "reason", "problems", "described", "served", "sample_id"}
-
-FULL = {"kv_cache_spec_kind": "full_attention"}
-WINDOW = {
-    "group_idx": 1,
-    "kv_cache_spec_kind": "sliding_window",
-    "kv_cache_spec_sliding_window": 16,
-}
-WORKERS: dict[str, Json] = {
-    "labelled": {"address": "127.0.0.1:1", "labels": {"zone": "a"}, "weights": "w1"},
-    "prefill": {"role": "prefill", "pd_group": "blue", "connector": "nixl"},
-    "offloading": {"offload_chunk": 1, "shared_store": "files"},
-    "flushed": {"cleared": "all_tiers", "hidden_identity": "unused"},
-    "keyed": {"hash_profile": {"algorithm": "sha256"}, "engine_version": "0.36.0"},
-    "counting": {},
-    "sglang": {"engine": "sglang", "copies": "set", "gap_policy": "keep_as_suspect"},
-    "joined-late": {},
-    "restarted": {},
-    "emptied": {},
-    "unregistered": {},
-    "second-rank": {},
-    "of-tenant": {"tenant": "team"},
-    "subscribed": {"endpoint": "tcp://127.0.0.1:2", "data_parallel_size": 2},
-    "mamba": {
-        "model": "mamba",
-        "groups": [
-            {"group_idx": 0, "kind": "full_attention", "block_size": BLOCK},
-            {"group_idx": 1, "kind": "mamba", "block_size": BLOCK},
-        ],
-    },
-    # Its window has smaller blocks than its full attention.
-    "small-blocks": {"model": "small-blocks"},
-    "late-small-blocks": {"model": "small-blocks"},
-}
-
-
-def tokens(prompt: int) -> list[int]:
-    return [1000 * prompt + at for at in range(8 * BLOCK)]
-
-
-def stored(prompt: int, start: int, end: int, size: int = BLOCK, **more: Json) -> Json:
-    """Returns the event for a prompt's tokens from `start` to `end`. A block's hash is the id after its last token."""
-    first = 1000 * prompt
-    event = {
-        "type": "stored",
-        "block_size": size,
-        "block_hashes": list(range(first + start + size, first + end + 1, size)),
-        "token_ids": tokens(prompt)[start:end],
-    }
-    parent = {"parent_block_hash": first + start} if start else {}
-    return event | parent | more
-
-
-def removed(prompt: int, *ends: int) -> Json:
-    return {"type": "removed", "block_hashes": [1000 * prompt + end for end in ends]}
-
-
-def small_blocks(prompt: int, start: int, end: int) -> list[Json]:
-    window = stored(prompt, start, end, BLOCK // 2, **WINDOW)
-    return [stored(prompt, start, end, BLOCK, **FULL), window]
-
-
-def batches(prompt: int) -> Iterator[tuple[str, list[Json]]]:
-    """Yields the workers' batches about one prompt."""
-    whole = stored(prompt, 0, 64)
-    on_host = stored(prompt, 0, 64, medium="CPU")
-    yield "labelled", [whole, stored(prompt, 64, 96)]
-    yield "labelled", [removed(prompt, 96)]
-    yield "prefill", [stored(prompt, 0, 32)]
-    yield "offloading", [whole, on_host, stored(prompt, 0, 32, medium="STORAGE")]
-    yield "offloading", [removed(prompt, 64, 48)]
-    yield "flushed", [whole, on_host, {"type": "cleared"}, stored(prompt, 0, 16)]
-    yield "keyed", [whole | {"lora_name": "sql"}]
-    yield "keyed", [stored(prompt + 10, 0, 64, cache_salt="salt")]
-    image = [{"keys": [{"identifier": "image", "offset": 4}]}, {"keys": []}]
-    yield "keyed", [stored(prompt + 20, 0, 32, extra_keys=image)]
-    for worker in "counting", "sglang":
-        yield worker, [whole]
-        yield worker, [whole, removed(prompt, 64)]
-    yield "joined-late", [stored(prompt, 32, 64), stored(prompt + 10, 0, 48)]
-    for worker in "restarted", "emptied", "unregistered", "second-rank", "of-tenant":
-        yield worker, [whole]
-    yield "mamba", [whole, stored(prompt, 32, 48, group_idx=1)]
-    yield "small-blocks", small_blocks(prompt, 0, 64)
-
-
-def queries() -> Iterator[Json]:
-    for number in 1, 2:
-        own = {"model": "plain", "token_ids": tokens(number)}
-        other = own | {"token_ids": tokens(number + 10)}
-        image = {"identifier": "image", "offset": 4, "length": 8}
-        hashes = stored(number, 0, 128)["block_hashes"]
-        for prompt in (
-            own,
-            own | {"model": "mamba"},
-            own | {"model": "small-blocks"},
-            own | {"tenant": "team"},
-            own | {"lora_name": "sql"},
-            other,
-            other | {"cache_salt": "salt"},
-            own | {"token_ids": tokens(number + 20), "items": [image]},
-            {"model": "plain", "block_size": BLOCK, "engine_block_hashes": hashes},
-        ):
-            yield {"prompt": prompt, "top_k": 0, "consistency": "linearizable"}
-
-
-class History:
-    """Makes each kind of change that a node stores. No replay can bring these blocks back."""
-
-    def __init__(self) -> None:
-        self.next_seq = {"joined-late": 40}
-        self.generations: dict[str, int] = {}
-
-    def batch(self, worker: str, events: list[Json]) -> Json:
-        """Returns the body that publishes a worker's next batch."""
-        seq = self.next_seq.get(worker, 0)
-        self.next_seq[worker] = seq + 1
-        return {
-            "worker_id": worker,
-            "dp_rank": 1 if worker == "second-rank" else 0,
-            "generation": self.generations.get(worker, 1),
-            "seq": seq,
-            "events": events,
-        }
-
-    def write_first_part(self, node: Node) -> None:
-        for worker, fields in WORKERS.items():
-            definition = {"worker_id": worker, "model": "plain", "replace": True}
-            node.change("/v1/workers", definition | fields)
-        for worker, events in batches(1):
-            node.change("/v1/publish", self.batch(worker, events))
-        node.change("/v1/drain", {"worker_id": "prefill"})
-        node.change("/v1/clear", {"worker_id": "emptied"})
-
-    def cause_snapshots(self, node: Node, data_dir: Path) -> None:
-        """Fills each shard's log beyond `SNAPSHOT_FLAGS`, with batches that change nothing and compress well."""
-        pushed = [each for each in node.workers() if each["worker_id"] in self.next_seq]
-        workers = {worker["shard"]: worker["worker_id"] for worker in pushed}
-
-        def snapshots() -> set[bytes]:
-            return {file.read_bytes() for file in data_dir.glob("snapshots/*.snapshot")}
-
-        earlier = snapshots()
-        filler = {"type": "removed", "block_hashes": [1] * 50_000}
-        for worker in 4 * list(workers.values()):
-            node.change("/v1/publish", self.batch(worker, [filler]))
-        until(
-            "each shard has a new snapshot",
-            lambda: len(snapshots() - earlier) == len(workers),
-        )
-
-    def write_second_part(self, node: Node) -> None:
-        self.generations["restarted"] = 2
-        self.next_seq["restarted"] = 0
-        for worker, events in batches(2):
-            node.change("/v1/publish", self.batch(worker, events))
-        late = self.batch("late-small-blocks", small_blocks(1, 0, 64))
-        node.change("/v1/publish", late)
-        node.change("/v1/drain", {"worker_id": "offloading"})
-        relabelled = {"worker_id": "labelled", "model": "plain", "replace": True}
-        relabelled |= WORKERS["labelled"] | {"labels": {"zone": "b"}}
-        node.change("/v1/workers", relabelled)
-        web.call(node.address, "/v1/workers/unregistered", method="DELETE")
-
-    def further_batches(self) -> Iterator[Json]:
-        """Yields batches that extend and remove stored blocks, and one that repeats a stored batch."""
-        self.next_seq["prefill"] -= 1
-        yield self.batch("prefill", [stored(2, 0, 32)])
-        yield self.batch("labelled", [stored(1, 80, 112), removed(2, 80, 64)])
-        yield self.batch("counting", [removed(1, 48), removed(2, 48), removed(2, 48)])
-        yield self.batch("joined-late", [stored(1, 0, 32)])
-        yield self.batch("mamba", [stored(1, 64, 96), stored(1, 80, 96, group_idx=1)])
-        yield self.batch("small-blocks", small_blocks(1, 64, 96))
 
 
 def stable(value: Json) -> Json:
@@ -215,7 +39,7 @@ def stable(value: Json) -> Json:
 
 def state_calls(node: Node) -> Iterator[Json]:
     """Yields calls that show all of a node's state, each with its answer."""
-    for query in queries():
+    for query in *queries(), *hybrid_history.queries():
         answer = node.call("/v1/match", query)
         rows = {"workers": stable(answer["workers"])}
         yield {"path": "/v1/match", "body": query, "answer": rows}
@@ -233,6 +57,13 @@ def stop(node: Node) -> None:
 def write_compressed(path: Path, content: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.with_name(f"{path.name}.gz").write_bytes(gzip.compress(content, mtime=0))
+
+
+def unpack(packed: Path, data_dir: Path) -> None:
+    for file in packed.rglob("*.gz"):
+        copy = data_dir / file.relative_to(packed).with_suffix("")
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_bytes(gzip.decompress(file.read_bytes()))
 
 
 class Writer:
@@ -255,22 +86,59 @@ class Writer:
         blocks = self.run("dump", *flags, "--output", "json")
         write_compressed(self.target / name / "dump.jsonl", blocks.encode())
 
-    def write_directory(self, log_store: str, *, has_snapshots: bool) -> None:
-        name = f"{log_store}-{'snapshots' if has_snapshots else 'log'}"
+    def start(self, name: str, *flags: str) -> tuple[Node, Path]:
+        """Starts a node on the directory `name`, which begins with its log store."""
         data_dir = processes.folder() / name
-        flags = ["--data-dir", data_dir, "--cluster-log-store", log_store]
-        node = Node(*flags, *SNAPSHOT_FLAGS, program=self.program)
+        store = ["--data-dir", data_dir, "--cluster-log-store", name.split("-")[0]]
+        return Node(*store, *flags, program=self.program), data_dir
+
+    def write_directory(self, name: str) -> None:
+        node, data_dir = self.start(name, *SNAPSHOT_FLAGS)
         history = History()
         history.write_first_part(node)
-        if has_snapshots:
+        hybrid_history.register(node, history)
+        hybrid_history.write_prompt(node, history, 1)
+        if name.endswith("snapshots"):
             history.cause_snapshots(node, data_dir)
         history.write_second_part(node)
+        hybrid_history.write_prompt(node, history, 2)
+        self.keep_with_calls(name, node, history)
+
+    def write_risen_directory(self, name: str, earlier: Path) -> None:
+        """Continues a directory of the earlier version, so that it has the rise and data of both versions."""
+        unpack(earlier / name.replace("-risen", "") / "data", processes.folder() / name)
+        node, data_dir = self.start(name, *SNAPSHOT_FLAGS)
+        history = History.continuing(node)
+        until("the version has risen", lambda: node.metric("cluster_version") > 1)
+        hybrid_history.register(node, history)
+        hybrid_history.write_prompt(node, history, 1)
+        if name.endswith("snapshots"):
+            history.cause_snapshots(node, data_dir)
+        hybrid_history.write_prompt(node, history, 2)
+        self.keep_with_calls(name, node, history)
+
+    def write_evicted_directory(self) -> None:
+        """Writes a log in which the memory cap has evicted the blocks of the history's first part."""
+        name = "segments-evicted-log"
+        node, _ = self.start(name, "--max-index", "16MiB")
+        history = History()
+        history.write_first_part(node)
+        history.cause_evictions(node)
+        history.write_second_part(node)
+        hybrid_history.register(node, history)
+        for prompt in 1, 2:
+            hybrid_history.write_prompt(node, history, prompt)
+        self.keep_with_calls(name, node, history)
+
+    def keep_with_calls(self, name: str, node: Node, history: History) -> None:
+        """Keeps a node's directory, and its answers after a restart."""
         stop(node)
-        self.keep_directory(name, data_dir, log_store)
+        self.keep_directory(name, processes.folder() / name, name.split("-")[0])
 
         node.start(program=self.program)
         calls = list(state_calls(node))
-        for body in history.further_batches():
+        further = *history.further_batches(), *hybrid_history.further_batches(history)
+        for body in further:
             answer = node.call("/v1/publish", body)
             calls.append({"path": "/v1/publish", "body": body, "answer": answer})
         calls += state_calls(node)
@@ -365,6 +233,7 @@ replay_endpoint = "tcp://127.0.0.1:3"
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("program", type=Path, help="the kvindex binary")
+    parser.add_argument("earlier", type=Path, help="the set of the previous version")
     parser.add_argument("folder", type=Path, help="the folder for the new set")
     arguments = parser.parse_args()
     target = arguments.folder.resolve()
@@ -373,9 +242,12 @@ def main() -> None:
     processes.isolate_network()
     try:
         with processes.scope("stored"):
+            writer.write_evicted_directory()
+            for name in "segments-risen-log", "sled-risen-snapshots":
+                writer.write_risen_directory(name, arguments.earlier)
             for log_store in "segments", "sled":
-                writer.write_directory(log_store, has_snapshots=True)
-                writer.write_directory(log_store, has_snapshots=False)
+                writer.write_directory(f"{log_store}-snapshots")
+                writer.write_directory(f"{log_store}-log")
             writer.write_real_events()
             writer.write_recording()
             writer.write_settings()

@@ -299,8 +299,8 @@ CRDS = Provided(
 )
 LLM_D_SIMULATOR = Provided("SIM", "the path of llm-d-inference-sim")
 
-# The program that defines version 1 of the stored data.
-RELEASED = EarlierBuild("released", commit="fcec599d")
+# The last released program. It defines version 2 of the stored data.
+RELEASED = EarlierBuild("released", commit="bfde2b6c")
 
 BIOME = Tool("biome", conda=("biome=2.4",))
 BUF = Tool("buf", conda=("buf=1.66",))
