@@ -5,6 +5,7 @@ and that no secret is rendered.
 """
 
 import functools
+import itertools
 import json
 import re
 import shlex
@@ -483,6 +484,7 @@ def test_network_policies_allow_exactly_the_connections_of_a_picker():
     engines = [{"podSelector": {}}]
     assert peers_by_port(pickers["egress"]) == {
         53: None,
+        5353: None,
         9590: index,
         8000: engines,
         443: None,
@@ -550,12 +552,46 @@ def test_network_policies_allow_exactly_the_connections_of_several_routers():
     assert peers_by_port(routers["ingress"]) == {"http": namespace}
     assert peers_by_port(routers["egress"]) == {
         53: None,
+        5353: None,
         9590: [{"podSelector": nodes["podSelector"]}],
         8000: namespace,
     }
     assert [{"podSelector": routers["podSelector"]}] in [
         rule["from"] for rule in nodes["ingress"]
     ]
+
+
+@each_example
+def test_every_policy_allows_dns_on_the_usual_port_and_on_openshifts(example):
+    policies = of_kind(example, "NetworkPolicy")
+    assert policies
+    for policy in policies:
+        to_any_address = [
+            port
+            for rule in policy["spec"]["egress"]
+            if "to" not in rule
+            for port in rule["ports"]
+        ]
+        for number, protocol in itertools.product((53, 5353), ("UDP", "TCP")):
+            assert {"port": number, "protocol": protocol} in to_any_address
+
+
+@pytest.mark.parametrize(
+    ("example", "settings", "count"), [("router", [], 1), ("picker", ROUTERS, 4)]
+)
+def test_every_policy_gets_the_extra_egress(example, settings, count):
+    rule = {"ports": [{"port": 1053, "protocol": "UDP"}]}
+    rendered = chart.template(
+        *chart.examples()[example],
+        *(f"--set={setting}" for setting in settings),
+        values={"networkPolicy": {"extraEgress": [rule]}},
+    ).stdout
+    last_rules = [
+        item["spec"]["egress"][-1]
+        for item in chart.objects(rendered).values()
+        if item["kind"] == "NetworkPolicy"
+    ]
+    assert last_rules == [rule] * count
 
 
 def test_network_policies_follow_from_other_values():

@@ -35,10 +35,12 @@ spec:
       ports:
         - {port: http, protocol: TCP}
   egress:
-    # DNS at any address, because node-local DNS caches are not pods.
+    # DNS at any address, because node-local DNS caches are not pods. OpenShift's DNS pods listen on 5353.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     - to:
         - podSelector:
             matchLabels:
@@ -85,10 +87,12 @@ spec:
       ports:
         - {port: ext-proc, protocol: TCP}
   egress:
-    # DNS at any address, because node-local DNS caches are not pods.
+    # DNS at any address, because node-local DNS caches are not pods. OpenShift's DNS pods listen on 5353.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     # The index. Pickers connect to the pods, so this is not service.port.
     - to:
         - podSelector:
@@ -669,10 +673,12 @@ spec:
       app.kubernetes.io/instance: kvindex
   policyTypes: ["Ingress", "Egress"]
   egress:
-    # DNS at any address, because node-local DNS caches are not pods.
+    # DNS at any address, because node-local DNS caches are not pods. OpenShift's DNS pods listen on 5353.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}

@@ -20,10 +20,12 @@ spec:
       from:
         - podSelector: {}
   egress:
-    # DNS at any address, because node-local DNS caches are not pods.
+    # DNS at any address, because node-local DNS caches are not pods. OpenShift's DNS pods listen on 5353.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     # Engines: events, replay and their API.
     - to:
         - podSelector: {}

@@ -39,10 +39,12 @@ spec:
       ports:
         - {port: metrics, protocol: TCP}
   egress:
-    # DNS at any address, because node-local DNS caches are not pods.
+    # DNS at any address, because node-local DNS caches are not pods. OpenShift's DNS pods listen on 5353.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     - to:
         - podSelector:
             matchLabels:

@@ -200,8 +200,8 @@ networkPolicy:
   apiServer:
     cidrs: []
     ports: [443, 6443]
-  extraIngress: []
-  extraEgress: []
+  extraIngress: []    # further rules for nodes and routers
+  extraEgress: []     # further rules for all pods: nodes, routers, pickers and the Job
 
 # Traces of nodes, routers and pickers.
 tracing:

@@ -154,6 +154,9 @@ spec:
         {{- include "kvindex.poolPorts" . | trim | nindent 8 }}
     {{- include "kvindex.apiServerEgress" . | nindent 4 }}
     {{- with .Values.tracing.endpoint }}{{ include "kvindex.tracesEgress" . | nindent 4 }}{{ end }}
+    {{- with $policy.extraEgress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- define "kvindex.nodeEgress" -}}
@@ -189,10 +192,12 @@ spec:
     - {port: {{ regexFind ":[0-9]+(/|$)" . | trimAll ":/" | default "80" }}, protocol: TCP}
 {{- end -}}
 {{- define "kvindex.dnsEgress" -}}
-# DNS at any address, because node-local DNS caches are not pods.
+# DNS at any address, because node-local DNS caches are not pods. OpenShift's DNS pods listen on 5353.
 - ports:
     - {port: 53, protocol: UDP}
     - {port: 53, protocol: TCP}
+    - {port: 5353, protocol: UDP}
+    - {port: 5353, protocol: TCP}
 {{- end -}}
 {{- define "kvindex.apiServerEgress" -}}
 # The API server, which no pod selector matches.
