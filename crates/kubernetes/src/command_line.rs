@@ -16,21 +16,24 @@ use kvindex_engines::{EventSocket, read_vllm_transfer_config};
 const EVENTS_FLAG: &str = "--kv-events-config";
 const TRANSFER_FLAG: &str = "--kv-transfer-config";
 /// The vLLM flags that determine the weights. vLLM reports these settings only in development mode.
-const WEIGHT_FLAGS: [(KvProperty, &[&str]); 4] = [
+const WEIGHT_FLAGS: [(KvProperty, &[&str]); 3] = [
     (KvProperty::Revision, &["--revision"]),
     (KvProperty::DataType, &["--dtype"]),
     (KvProperty::Quantization, &["--quantization", "-q"]),
-    (
-        KvProperty::ModelOverrides,
-        &[
-            "--hf-overrides",
-            "--hf-config-path",
-            "--quantization-config",
-            "--code-revision",
-            "--load-format",
-        ],
-    ),
 ];
+/// The flags that change the model's own configuration.
+const OVERRIDE_FLAGS: [&str; 8] = [
+    "--hf-overrides",
+    "--hf-config-path",
+    "--quantization-config",
+    "--code-revision",
+    "--load-format",
+    "--rope-scaling",
+    "--rope-theta",
+    "--json-model-override-args",
+];
+/// The flags that decide a request's tokens. The two engines of a pair each render the request.
+const PROMPT_FLAGS: [&str; 3] = ["--tokenizer", "--tokenizer-revision", "--chat-template"];
 /// Flags whose single value usually comes from a Secret, or from a pod field that discovery does
 /// not read. An unknown word after one of them is taken as its value, not as further flags.
 const OPAQUE_FLAGS: [&str; 3] = ["--api-key", "--hf-token", "--host"];
@@ -398,23 +401,25 @@ impl FlagList {
             weights.set(KvProperty::ModelPath, path);
         }
         for (property, flags) in WEIGHT_FLAGS {
-            let is_comparable = match property {
-                KvProperty::Revision => true,
-                // The overrides combine several flags, so they are known only if none can be
-                // hidden. Pulls require them for that reason.
-                KvProperty::ModelOverrides => false,
-                // SGLang reports the values that it has resolved, which may differ from its flags.
-                _ => !self.is_sglang(),
-            };
-            if is_comparable
-                && let Some(value) = self.value(flags)
+            if let Some(value) = self.value(flags)
                 && value != "auto"
                 && !value.contains(UNKNOWN)
             {
                 weights.set(property, value);
             }
         }
+        let flags = [&OVERRIDE_FLAGS[..], &PROMPT_FLAGS].concat();
+        weights.set_overrides(self.settings(&flags));
         weights
+    }
+
+    /// Returns the readable values of `flags`, each under the name that the engine has for it.
+    fn settings(&self, flags: &[&str]) -> impl Iterator<Item = (String, Value)> {
+        let pairs = self.flag_value_pairs(flags).into_iter();
+        pairs.filter(|pair| !pair[1].contains(UNKNOWN)).map(|pair| {
+            let name = pair[0].trim_start_matches('-').replace('-', "_");
+            (name, pair[1].as_str().into())
+        })
     }
 
     /// Returns the model's path if the engine will report it in the same spelling. This is stricter
@@ -448,12 +453,18 @@ impl FlagList {
             let value = match self.flag_value_pairs(flags).as_slice() {
                 [] => KvIdentity::DEFAULT.to_owned(),
                 [[_, value]] if value == "auto" => KvIdentity::DEFAULT.to_owned(),
-                [[_, value]] if property != KvProperty::ModelOverrides => value.clone(),
+                [[_, value]] => value.clone(),
                 several => several.concat().join(" "),
             };
             if !value.contains(UNKNOWN) {
                 settings.identity.set(property, &value);
             }
+        }
+        let overrides = self.flag_value_pairs(&OVERRIDE_FLAGS);
+        if !overrides.iter().any(|pair| pair[1].contains(UNKNOWN)) {
+            let identity = &mut settings.identity;
+            identity.set(KvProperty::ModelOverrides, KvIdentity::DEFAULT);
+            identity.set_overrides(self.settings(&OVERRIDE_FLAGS));
         }
         let config = match self.flag_value_pairs(&[TRANSFER_FLAG]).as_slice() {
             // `--kv-offloading-size` makes vLLM choose a connector itself.

@@ -887,3 +887,33 @@ fn pods_with_other_weights_conflict_before_their_engines_report() {
         assert!(profile(1).conflict(&profile(1)).is_none(), "{command}");
     }
 }
+
+#[test]
+fn flags_separate_pods_only_if_they_decide_the_kv() {
+    use kvindex_engines::workers::PairProfile;
+    let yarn = r#"--hf-overrides '{"rope": {"type": "yarn", "factor": 4}, "layers": 2}'"#;
+    let respelled = r#"--hf_overrides='{"layers":2,"rope":{"factor":4,"type":"yarn"}}'"#;
+    for (one, other, may_pair) in [
+        ("", yarn, false),
+        ("", "--hf-overrides.rope.factor 4", false),
+        ("", "--rope-theta 5", false),
+        ("", "--quantization fp8", false),
+        ("", "--revision r", false),
+        ("", "--load-format dummy", false),
+        ("--chat-template /a", "--chat-template /b", false),
+        (yarn, &yarn.replace('4', "8"), false),
+        (yarn, respelled, true),
+        ("", "--hf-overrides {}", true),
+        ("", "--load-format fastsafetensors", true),
+        ("-tp 1", "-tp 8 --max-num-seqs 4 --enforce-eager", true),
+    ] {
+        for further in ["", "--config /c.yaml", "--port 8000 $MORE"] {
+            let profile = |flags| {
+                let script = format!("vllm serve m {flags} {further}");
+                PairProfile::from_worker(&prefill_worker(&script))
+            };
+            let is_paired = profile(one).conflict(&profile(other)).is_none();
+            assert_eq!(is_paired, may_pair, "{one} / {other} / {further}");
+        }
+    }
+}

@@ -3,7 +3,6 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
 
 use kvindex_core::ids::Registration;
 use kvindex_core::internal::StreamRef;
@@ -11,7 +10,7 @@ use kvindex_core::{DpRank, StreamId, WorkerId};
 
 use super::block_sizes::BlockSizes;
 use super::stream_counts::{StreamCounts, StreamTotals};
-use kvindex_engines::workers::{AllowedPairs, CheckedWorker, PairCheck, WorkerDefinition};
+use kvindex_engines::workers::{CheckedWorker, WorkerDefinition};
 
 /// Source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,8 +134,6 @@ pub struct Registry {
     drained: hashbrown::HashSet<WorkerId>,
     /// The addresses of each worker. Kept as a hash map, for the same reason.
     addresses: hashbrown::HashMap<WorkerId, WorkerAddresses>,
-    /// The P/D pairs of `workers`, computed on the first use after a change.
-    allowed_pairs: OnceLock<Arc<AllowedPairs>>,
     block_sizes: BlockSizes,
     stream_totals: StreamTotals,
     version: u64,
@@ -200,7 +197,6 @@ impl Registry {
     /// Removes a worker, and returns its entry.
     pub fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
         self.version += 1;
-        self.allowed_pairs.take();
         let known = self.workers.remove(worker)?;
         self.drained.remove(worker);
         self.addresses.remove(worker);
@@ -215,15 +211,6 @@ impl Registry {
     /// Returns all workers, sorted by id.
     pub fn all(&self) -> impl ExactSizeIterator<Item = &RegisteredWorker> {
         self.workers.values()
-    }
-
-    /// Returns which workers may form P/D pairs. O(workers) after a change, and O(1) otherwise.
-    pub fn allowed_pairs(&self) -> Arc<AllowedPairs> {
-        let pairs = self.allowed_pairs.get_or_init(|| {
-            let check = PairCheck::new(self.all().map(RegisteredWorker::for_pair_check));
-            Arc::new(check.into_allowed_pairs())
-        });
-        Arc::clone(pairs)
     }
 
     /// Returns the addresses of a worker's ranks.
@@ -266,18 +253,4 @@ fn sourced_streams(worker: &RegisteredWorker) -> impl Iterator<Item = StreamId> 
         worker: spec.id.clone(),
         dp_rank: source.dp_rank,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pairs_are_kept_until_the_registry_changes() {
-        let mut registry = Registry::default();
-        let first = registry.allowed_pairs();
-        assert!(Arc::ptr_eq(&first, &registry.allowed_pairs()));
-        registry.remove(&WorkerId::new("a").unwrap());
-        assert!(!Arc::ptr_eq(&first, &registry.allowed_pairs()));
-    }
 }

@@ -73,7 +73,7 @@ impl Node {
         if groups.is_empty() {
             return Vec::new();
         }
-        let pairs = self.state.registry().allowed_pairs();
+        let pairs = self.allowed_pairs();
         let named = groups.into_iter();
         named
             .map(|(name, group)| group.best(name, &pairs))

@@ -33,7 +33,7 @@ mod trust;
 
 use arc_swap::ArcSwap;
 use kvindex_engines::NameListing;
-use kvindex_engines::workers::EndpointUsers;
+use kvindex_engines::workers::{AllowedPairs, EndpointUsers};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,6 +110,8 @@ pub struct Node {
     /// Maps each worker in the configuration to the label that identifies its model weights.
     configured_labels: RwLock<BTreeMap<WorkerId, Option<String>>>,
     reports: EngineReports,
+    /// The P/D pairs, and the [`Self::fleet_version`] for which they were computed.
+    allowed_pairs: parking_lot::Mutex<Option<(u64, Arc<AllowedPairs>)>>,
     scrapes: Scrapes,
     feed: Feed,
     metrics: Metrics,
@@ -159,6 +161,7 @@ impl Node {
             awaited: AwaitedWorkers::default(),
             configured_labels: RwLock::default(),
             reports: EngineReports::default(),
+            allowed_pairs: parking_lot::Mutex::default(),
             scrapes: Scrapes::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,

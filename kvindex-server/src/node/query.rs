@@ -25,9 +25,7 @@ use super::observer::QueryObserver;
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
 use super::{ListedCache, Node, Trust, TrustState};
-use kvindex_engines::workers::{
-    NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
-};
+use kvindex_engines::workers::{NoPulls, PairFault, PullKey, StreamSource, WorkerDefinition};
 use kvindex_hits::{BlockEvidence, QueryContext};
 use kvindex_ingest::internal::HashCheck;
 use kvindex_state::{RegisteredWorker, WorkerOrigin};
@@ -438,7 +436,7 @@ impl Node {
         let shared_peers = self.workers_with_shared_peer_address();
         let pair_faults: Vec<Option<PairFault>> = {
             let definitions = known.iter().map(|known| &known.definition);
-            let pairs = PairCheck::new(known.iter().map(RegisteredWorker::for_pair_check));
+            let pairs = self.check_pairs(known.iter().map(RegisteredWorker::for_pair_check));
             definitions.map(|worker| pairs.find_fault(worker)).collect()
         };
         known

@@ -1,11 +1,13 @@
 //! What the engines reported to this node, and the names of aliases and adapters derived from it.
 //! Each node polls the engines itself, so none of this is replicated or saved.
 
+use kvindex_core::internal::EngineRole;
 use kvindex_core::{EngineKind, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineDescription, EngineModel, NameListing, ServedModels};
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::ConfirmedTransfer;
 use kvindex_engines::workers::WorkerDefinition;
@@ -32,6 +34,10 @@ pub struct EngineReport {
 }
 
 impl EngineReport {
+    pub(super) fn adapter_paths(&self) -> Option<&BTreeMap<String, String>> {
+        Some(&self.models.as_ref()?.adapter_paths)
+    }
+
     fn is_of_unsupported_engine(&self) -> bool {
         let description = self.description.as_ref();
         description.is_some_and(|reported| reported.check_version().is_err())
@@ -197,13 +203,17 @@ impl ReportTable {
 
 /// The last report of each worker's engine.
 #[derive(Debug, Default)]
-pub struct EngineReports(RwLock<ReportTable>);
+pub struct EngineReports {
+    table: RwLock<ReportTable>,
+    /// Counts the changes of the adapters' paths at prefill and decode engines.
+    adapter_changes: AtomicU64,
+}
 
 impl EngineReports {
     /// Returns the last report of a worker's engine; `None` until the first poll has finished.
     #[must_use]
     pub fn get(&self, worker: &WorkerId) -> Option<Arc<EngineReport>> {
-        self.0
+        self.table
             .read()
             .workers
             .get(worker)
@@ -213,13 +223,13 @@ impl EngineReports {
     /// Returns the workers whose engines are polled even if they are not registered. Discovery may
     /// need an engine's response to register it.
     pub(crate) fn candidates(&self) -> Arc<BTreeMap<WorkerId, WorkerDefinition>> {
-        Arc::clone(&self.0.read().candidates)
+        Arc::clone(&self.table.read().candidates)
     }
 
     /// Returns the workers whose engine is too old for the index; `None` in the usual case that
     /// there is none.
     pub(super) fn unsupported(&self) -> Option<Arc<HashSet<WorkerId>>> {
-        let table = self.0.read();
+        let table = self.table.read();
         if table.unsupported.is_empty() {
             return None;
         }
@@ -227,7 +237,7 @@ impl EngineReports {
     }
 
     pub(super) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {
-        self.0.write().candidates = Arc::new(candidates);
+        self.table.write().candidates = Arc::new(candidates);
     }
 
     /// Stores a report. Takes the write lock, which blocks queries, only if the report changed.
@@ -237,7 +247,13 @@ impl EngineReports {
                 && *stored.model == worker.model
                 && stored.kind == worker.engine
         };
-        if self.0.read().workers.get(&worker.id).is_some_and(is_same) {
+        if self
+            .table
+            .read()
+            .workers
+            .get(&worker.id)
+            .is_some_and(is_same)
+        {
             return;
         }
         let tenant = worker.tenant.clone();
@@ -250,20 +266,31 @@ impl EngineReports {
             report: Arc::new(report.clone()),
             refusal: None,
         };
-        self.0.write().insert(worker.id.clone(), stored);
+        let before = self.get(&worker.id).unwrap_or_default();
+        self.table.write().insert(worker.id.clone(), stored);
+        let is_part_of_pair =
+            EngineRole::from_label(worker.role.as_deref()) != EngineRole::Aggregate;
+        if is_part_of_pair && before.adapter_paths() != report.adapter_paths() {
+            self.adapter_changes.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// Returns how often the adapters' paths have changed at prefill and decode engines.
+    pub(super) fn adapter_changes(&self) -> u64 {
+        self.adapter_changes.load(Ordering::Acquire)
     }
 
     /// Records why a worker's new definition was rejected. Pass `None` to clear the reason before a
     /// retry.
     pub(crate) fn set_refusal(&self, worker: &WorkerId, reason: Option<String>) {
-        if let Some(stored) = self.0.write().workers.get_mut(worker) {
+        if let Some(stored) = self.table.write().workers.get_mut(worker) {
             stored.refusal = reason;
         }
     }
 
     /// Returns the problem of a worker whose new definition was not registered.
     pub(super) fn refusal(&self, worker: &WorkerId) -> Option<EngineProblem> {
-        let reason = self.0.read().workers.get(worker)?.refusal.clone()?;
+        let reason = self.table.read().workers.get(worker)?.refusal.clone()?;
         Some(EngineProblem::error(
             "the worker's new settings are not registered",
             reason,
@@ -271,12 +298,12 @@ impl EngineReports {
     }
 
     pub(crate) fn remove(&self, worker: &WorkerId) {
-        self.0.write().remove(worker);
+        self.table.write().remove(worker);
     }
 
     /// Returns the first `count` names that select an adapter at a tenant's engines.
     pub(crate) fn adapter_names(&self, tenant: &str, count: usize) -> Vec<String> {
-        let table = self.0.read();
+        let table = self.table.read();
         let names = table.names.0.get(tenant).into_iter().flatten();
         let adapters = names.filter(|(_, meanings)| meanings.keys().any(|it| it.adapter.is_some()));
         let sorted: BTreeSet<_> = adapters.map(|(name, _)| name).collect();
@@ -285,6 +312,6 @@ impl EngineReports {
 
     /// Returns the meaning of a name that the engines of exactly one model list.
     pub(super) fn resolve_name(&self, tenant: &str, name: &str) -> Option<NamedModel> {
-        self.0.read().names.resolve(tenant, name)
+        self.table.read().names.resolve(tenant, name)
     }
 }

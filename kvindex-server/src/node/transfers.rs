@@ -12,8 +12,8 @@
 
 use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::{
-    CheckedWorker, KvProperty, NoPulls, PairCheck, PairFault, PullKey, TransferSettings,
-    WorkerDefinition,
+    AllowedPairs, CheckedWorker, KvProperty, NoPulls, PairCheck, PairFault, PairProfile, PullKey,
+    TransferSettings, WorkerDefinition,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,10 +31,7 @@ pub struct ConfirmedTransfer {
 
 impl From<&PairFault> for EngineProblem {
     fn from(fault: &PairFault) -> Self {
-        Self {
-            alarm: fault.is_certain(),
-            ..Self::warning(fault.to_string(), fault.remedy())
-        }
+        Self::error(fault.to_string(), fault.remedy())
     }
 }
 
@@ -155,8 +152,47 @@ impl Node {
                 let other = &other.definition.spec;
                 other.id != spec.id && other.model == spec.model
             });
-        let fault = PairCheck::new(others.chain([checked])).find_fault(worker)?;
+        let fault = self
+            .check_pairs(others.chain([checked]))
+            .find_fault(worker)?;
         Some(EngineProblem::from(&fault))
+    }
+
+    /// Returns the facts that decide a worker's pairs: its definition, and its engine's adapters.
+    pub(crate) fn pair_profile(&self, worker: &WorkerDefinition) -> PairProfile {
+        let mut profile = PairProfile::from_worker(worker);
+        if worker.is_part_of_pair()
+            && let Some(report) = self.reports.get(&worker.spec.id)
+            && let Some(paths) = report.adapter_paths()
+        {
+            profile.set_adapter_paths(paths);
+        }
+        profile
+    }
+
+    /// Returns a number that grows whenever a worker or a [`Self::pair_profile`] changes.
+    pub(crate) fn fleet_version(&self) -> u64 {
+        self.registry_version() + self.reports.adapter_changes()
+    }
+
+    pub(super) fn check_pairs<'a>(
+        &self,
+        workers: impl Iterator<Item = CheckedWorker<'a>>,
+    ) -> PairCheck<'a> {
+        PairCheck::new(workers, &|worker| self.pair_profile(worker))
+    }
+
+    /// Returns which workers may form pairs. O(workers) after a change, and O(1) otherwise.
+    pub(super) fn allowed_pairs(&self) -> Arc<AllowedPairs> {
+        let version = self.fleet_version();
+        let mut cached = self.allowed_pairs.lock();
+        cached.take_if(|(cached_version, _)| *cached_version < version);
+        let (_, pairs) = cached.get_or_insert_with(|| {
+            let registry = self.state.registry();
+            let check = self.check_pairs(registry.all().map(RegisteredWorker::for_pair_check));
+            (version, Arc::new(check.into_allowed_pairs()))
+        });
+        Arc::clone(pairs)
     }
 }
 

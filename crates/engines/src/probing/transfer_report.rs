@@ -133,7 +133,8 @@ impl TransferReport {
         let identity = &mut self.settings.identity;
         read_weights(identity, model);
         let overrides = ["hf_overrides", "hf_config_path", "quantization_config"];
-        set_combined(identity, KvProperty::ModelOverrides, model, &overrides);
+        identity.set(KvProperty::ModelOverrides, KvIdentity::DEFAULT);
+        identity.set_overrides(overrides.map(|name| (name.to_owned(), model[name].clone())));
         let sizes = [
             "tensor_parallel_size",
             "pipeline_parallel_size",
@@ -172,6 +173,13 @@ impl TransferReport {
                 settings.identity.set(property, text);
             }
         }
+        let mut overrides = vec![("json_model_override_args", &info.json_model_override_args)];
+        // The two engines of a pair each render the request, so their templates must be equal too.
+        overrides.extend(role.map(|_| ("chat_template", &info.chat_template)));
+        let owned = |(name, value): (&str, &Value)| (name.to_owned(), value.clone());
+        settings
+            .identity
+            .set_overrides(overrides.into_iter().map(owned));
     }
 }
 
@@ -185,6 +193,8 @@ pub(crate) struct SglangTransferInfo {
     dtype: Value,
     quantization: Value,
     kv_cache_dtype: Value,
+    json_model_override_args: Value,
+    chat_template: Value,
     disaggregation_bootstrap_port: Value,
     disaggregation_transfer_backend: Value,
 }

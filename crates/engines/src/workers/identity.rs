@@ -1,6 +1,7 @@
 //! The properties that decide whether one engine's KV is valid in another engine.
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use strum::{IntoStaticStr, VariantArray};
 use xxhash_rust::xxh3::xxh3_128;
@@ -86,6 +87,29 @@ impl KvIdentity {
             format!("digest {:032x}", xxh3_128(value.as_bytes()))
         };
         self.0.insert(property, value);
+    }
+
+    /// Sets [`KvProperty::ModelOverrides`] to an engine's settings, by their names. Flags and
+    /// reports give the same value, whatever the spelling of their JSON. Sets nothing if no
+    /// setting changes the model.
+    pub fn set_overrides(&mut self, settings: impl IntoIterator<Item = (String, Value)>) {
+        let mut overrides = Map::new();
+        for (name, value) in settings {
+            let parsed = value.as_str().and_then(|text| text.parse().ok());
+            let value: Value = parsed.unwrap_or(value);
+            // The other formats are ways to load the same weights.
+            let is_plain_format =
+                name == "load_format" && value != "dummy" && value != "bitsandbytes";
+            if !is_plain_format && !value.is_null() && value != Value::Object(Map::new()) {
+                overrides.insert(name, value);
+            }
+        }
+        if overrides.is_empty() {
+            return;
+        }
+        let mut overrides = Value::Object(overrides);
+        overrides.sort_all_objects();
+        self.set(KvProperty::ModelOverrides, &overrides.to_string());
     }
 
     /// Returns only the algorithm and the seed of the block hashes.

@@ -36,7 +36,7 @@ pub use hash_profile::RawHashProfile;
 pub use identity::{KvIdentity, KvProperty};
 pub use kv_groups::{RawGroup, RawGroupKind};
 use kvindex_net::{Host, HostPort};
-pub use pairing::{PairConflict, PairMember, PairProfile, Pairing};
+pub use pairing::{PairConflict, PairProfile, Pairing};
 pub use pairs::{AllowedPairs, CheckedWorker, PairCheck, PairFault};
 pub use pull_key::{NoPulls, PullKey};
 pub use ranks::{RankRouting, RankSpread, UnseenRank};

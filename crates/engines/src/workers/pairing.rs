@@ -2,49 +2,43 @@
 //! local scheduler and the messages for operators all use this one rule.
 //!
 //! KV from other weights silently changes a completion, and the decode engine keeps it in its
-//! cache. Two things separate engines:
+//! cache. So two engines form no pair if they *conflict*: they are known to differ in something
+//! that decides the KV. That holds even if an engine then has no partner, because every rollout
+//! begins so.
 //!
-//! - A *conflict* is a property that both engines have, with different values. It always separates
-//!   them.
-//! - Engines of different *kinds* may or may not have equal weights. The kind is the operator's
-//!   label, or else the revision and the origin of the files. Kinds separate two engines only while
-//!   each has a partner of its own kind, because equal weights may lie on separate volumes.
+//! | prefill engine | decode engine | without labels | with equal labels |
+//! |---|---|---|---|
+//! | volume `a` | volume `b` | conflict | pair |
+//! | `--revision a` | no revision | conflict | pair |
+//! | `--revision a` | `--revision b` | conflict | conflict |
+//! | `--hf-overrides …` | no overrides | conflict | conflict |
+//! | `-tp 1` | `-tp 8` | pair | pair |
 //!
-//! For example, prefill engines P and decode engines D load one path from the volumes `a` and `b`:
+//! The relation is not transitive: an engine whose path is unknown may pair with engines of two
+//! paths. So it cannot be expressed as a P/D group.
 //!
-//! | engines | pairs |
-//! |---|---|
-//! | Pa, Db | Pa with Db |
-//! | Pa, Da, Db | Pa with Da or Db |
-//! | Pa, Pb, Da, Db | Pa with Da, and Pb with Db |
-//!
-//! The relation is not transitive: an engine whose revision is unknown may pair with engines of two
-//! revisions. So it cannot be expressed as a P/D group.
-//!
-//! Pulls have a stricter rule (`pull_key.rs`). A refused pull costs some computing, whereas a
-//! refused pair ends the disaggregation, and with SGLang the service. So without labels, a rollout
-//! that changes only the volume forms mixed pairs while one kind lacks a role. New files on the
-//! same volume are not noticed.
+//! Pulls have a stricter rule (`pull_key.rs`), because a refused pull only costs some computing.
+//! New files on the same volume are not noticed.
 
 use kvindex_core::EngineKind;
-use kvindex_core::internal::EngineRole;
-use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::{Connector, KvIdentity, KvProperty, WorkerDefinition};
 
-/// The properties in which the two engines of a pair must not differ. They may differ in their
-/// parallelism.
-const COMPARED: [KvProperty; 9] = [
+/// The properties in which the two engines of a pair must not differ. Others, such as the
+/// parallelism, may properly differ between the roles.
+const COMPARED: [KvProperty; 11] = [
     KvProperty::Weights,
     KvProperty::ModelPath,
     KvProperty::Revision,
+    KvProperty::ModelOverrides,
     KvProperty::DataType,
     KvProperty::Quantization,
     KvProperty::KvCacheType,
     KvProperty::BlockSize,
     KvProperty::HashAlgorithm,
     KvProperty::TransferBackend,
+    KvProperty::ModelFiles,
 ];
 
 /// A known difference that keeps two engines from forming a pair.
@@ -68,6 +62,12 @@ pub enum PairConflict<'a> {
         /// The other engine's value.
         other: &'a str,
     },
+    /// This property of the weights is known for only one of the engines.
+    OneSided(KvProperty),
+    /// The engines get the model's files from different places.
+    Origin,
+    /// The engines have loaded the adapter of this name from different paths.
+    Adapter(&'a str),
 }
 
 /// The facts about an engine that decide which engines it may pair with. The default says that
@@ -75,39 +75,19 @@ pub enum PairConflict<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct PairProfile {
     settings: PairSettings,
-    kind: WeightsKind,
+    /// Maps the name of each loaded adapter to its path.
+    adapter_paths: BTreeMap<String, String>,
 }
 
-/// The facts in which two engines can conflict.
+/// The facts that change only when an engine restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct PairSettings {
     /// `None` unless the engine is vLLM or SGLang.
     software: Option<EngineKind>,
     connectors: Vec<Connector>,
-    /// The [`normalized`] values of [`COMPARED`]. A property left at the engine's default is
-    /// `None`, because its actual value is unknown.
+    has_label: bool,
+    /// The [`normalized`] values of [`COMPARED`].
     values: [Option<String>; COMPARED.len()],
-}
-
-/// Identifies the engines that are taken to have equal weights.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum WeightsKind {
-    Labelled(String),
-    Unlabelled {
-        /// `None` if the revision is not pinned, or not known.
-        revision: Option<String>,
-        /// The volume or the image that has the model's files, if that is known.
-        origin: Option<String>,
-    },
-}
-
-impl Default for WeightsKind {
-    fn default() -> Self {
-        Self::Unlabelled {
-            revision: None,
-            origin: None,
-        }
-    }
 }
 
 impl PairProfile {
@@ -118,30 +98,38 @@ impl PairProfile {
         connectors: Vec<Connector>,
         property: impl Fn(KvProperty) -> Option<&'a str>,
     ) -> Self {
-        let value = |name: KvProperty| normalized(name, property(name)?).map(str::to_owned);
+        let has_label = property(KvProperty::Weights).is_some();
         let is_folder = property(KvProperty::ModelPath).is_some_and(|path| path.starts_with('/'));
-        let origin = match value(KvProperty::ModelFiles) {
-            // A folder that is on no volume is part of the image.
-            None if is_folder => value(KvProperty::Image),
-            volume => volume,
-        };
-        let kind = match value(KvProperty::Weights) {
-            Some(label) => WeightsKind::Labelled(label),
-            None => WeightsKind::Unlabelled {
-                revision: value(KvProperty::Revision),
-                origin,
-            },
+        // SGLang reports all its flags along with its version.
+        let shows_all_flags =
+            software == EngineKind::Sglang && property(KvProperty::EngineVersion).is_some();
+        let value = |name: KvProperty| {
+            let known = match (name, property(name)) {
+                // All partners have the same label, which stands for the files.
+                (KvProperty::ModelFiles, _) if has_label => None,
+                // A folder that is on no volume is part of the image.
+                (KvProperty::ModelFiles, None) if is_folder => property(KvProperty::Image),
+                (KvProperty::ModelOverrides | KvProperty::Quantization, None) => {
+                    shows_all_flags.then_some(KvIdentity::DEFAULT)
+                }
+                (_, known) => known,
+            };
+            normalized(name, known?).map(str::to_owned)
         };
         let is_known = matches!(software, EngineKind::Vllm | EngineKind::Sglang);
         let settings = PairSettings {
             software: is_known.then_some(software),
             connectors,
+            has_label,
             values: COMPARED.map(value),
         };
-        Self { settings, kind }
+        Self {
+            settings,
+            adapter_paths: BTreeMap::new(),
+        }
     }
 
-    /// Creates the profile of a worker's engine.
+    /// Creates the profile of a worker's engine, without its adapters.
     #[must_use]
     pub fn from_worker(worker: &WorkerDefinition) -> Self {
         Self::new(worker.spec.engine, worker.connectors(), |property| {
@@ -149,10 +137,24 @@ impl PairProfile {
         })
     }
 
+    /// Sets the path of each adapter that the engine has loaded, by the adapter's name.
+    pub fn set_adapter_paths(&mut self, paths: &BTreeMap<String, String>) {
+        let plain = |(name, path): (&String, &String)| {
+            (name.clone(), path.trim_end_matches('/').to_owned())
+        };
+        self.adapter_paths = paths.iter().map(plain).collect();
+    }
+
     /// Returns the first known difference that keeps this engine from pairing with `other`.
     #[must_use]
     pub fn conflict<'a>(&'a self, other: &'a Self) -> Option<PairConflict<'a>> {
-        self.settings.conflict(&other.settings)
+        self.settings.conflict(&other.settings).or_else(|| {
+            let (name, _) = self.adapter_paths.iter().find(|(name, own)| {
+                let others = other.adapter_paths.get(*name);
+                others.is_some_and(|others| others != *own)
+            })?;
+            Some(PairConflict::Adapter(name))
+        })
     }
 
     /// Returns true if the engine is known to have loaded its model from another path than `path`.
@@ -162,29 +164,8 @@ impl PairProfile {
         let mut identity = KvIdentity::default();
         identity.set(KvProperty::ModelPath, path);
         let other = Self::new(EngineKind::Other, Vec::new(), |name| identity.get(name));
-        self.conflict(&other).is_some()
-    }
-
-    /// Returns true if the two engines are taken to have equal weights, unless they conflict.
-    pub(super) fn has_same_kind(&self, other: &Self) -> bool {
-        self.kind == other.kind
-    }
-
-    pub(super) fn has_label(&self) -> bool {
-        matches!(self.kind, WeightsKind::Labelled(_))
-    }
-
-    /// Returns true if both engines are known to get their files from different places.
-    pub(super) fn has_other_origin(&self, other: &Self) -> bool {
-        let origins = self.origin().zip(other.origin());
-        origins.is_some_and(|(own, others)| own != others)
-    }
-
-    fn origin(&self) -> Option<&str> {
-        match &self.kind {
-            WeightsKind::Labelled(_) => None,
-            WeightsKind::Unlabelled { origin, .. } => origin.as_deref(),
-        }
+        let mut values = self.settings.values.iter().zip(&other.settings.values);
+        values.any(|(own, others)| own.is_some() && others.is_some() && own != others)
     }
 }
 
@@ -203,29 +184,42 @@ impl PairSettings {
         {
             return Some(PairConflict::Connector { own, other: others });
         }
-        for (position, property) in COMPARED.into_iter().enumerate() {
-            if let Some(own) = self.values[position].as_deref()
-                && let Some(others) = other.values[position].as_deref()
-                && differ(property, own, others)
-                && matters(property, connector)
-            {
-                return Some(PairConflict::Property {
-                    property,
-                    own,
-                    other: others,
-                });
+        // Different labels conflict first, so any that are left are equal.
+        let have_labels = self.has_label && other.has_label;
+        let values = self.values.iter().zip(&other.values);
+        for (property, (own, others)) in COMPARED.into_iter().zip(values) {
+            match (own.as_deref(), others.as_deref()) {
+                (Some(own), Some(other)) if differ(property, own, other, connector) => {
+                    return Some(match property {
+                        KvProperty::ModelFiles => PairConflict::Origin,
+                        _ => PairConflict::Property {
+                            property,
+                            own,
+                            other,
+                        },
+                    });
+                }
+                (Some(value), None) | (None, Some(value))
+                    if !have_labels && selects_weights(property, value) =>
+                {
+                    return Some(PairConflict::OneSided(property));
+                }
+                _ => {}
             }
         }
         None
     }
 }
 
-/// Returns one spelling for all values that mean the same; `None` if the value leaves the choice to
-/// the engine.
-pub(super) fn normalized(property: KvProperty, value: &str) -> Option<&str> {
+/// Returns one spelling for all values that mean the same; `None` if the value leaves it open what
+/// the engine chooses.
+fn normalized(property: KvProperty, value: &str) -> Option<&str> {
     match (property, value) {
-        // The operator may choose any word as a label.
-        (KvProperty::Weights, _) => Some(value),
+        (KvProperty::Quantization, "none") => Some(KvIdentity::DEFAULT),
+        // The operator may choose any word as a label. The other two change nothing by default.
+        (KvProperty::Weights | KvProperty::ModelOverrides | KvProperty::Quantization, _) => {
+            Some(value)
+        }
         (_, KvIdentity::DEFAULT)
         | (KvProperty::Revision, "main")
         | (KvProperty::DataType, "auto") => None,
@@ -238,136 +232,105 @@ pub(super) fn normalized(property: KvProperty, value: &str) -> Option<&str> {
     }
 }
 
-/// Returns true if two [`normalized`] values are known to mean different things.
-fn differ(property: KvProperty, own: &str, other: &str) -> bool {
-    match (property, own, other) {
-        // The cache then has the model's data type, which is never a quantized one.
-        (KvProperty::KvCacheType, "auto", named) | (KvProperty::KvCacheType, named, "auto") => {
-            !matches!(named, "auto" | "bfloat16" | "float16")
-        }
-        _ => own != other,
+/// Returns true if a [`normalized`] value shows a choice of weights, which an engine without a
+/// value cannot be assumed to share.
+fn selects_weights(property: KvProperty, value: &str) -> bool {
+    match property {
+        KvProperty::Weights
+        | KvProperty::Revision
+        | KvProperty::DataType
+        | KvProperty::ModelFiles => true,
+        KvProperty::ModelOverrides | KvProperty::Quantization => value != KvIdentity::DEFAULT,
+        _ => false,
     }
 }
 
-/// Returns false if the connector can bridge a difference in this property.
-fn matters(property: KvProperty, connector: Option<Connector>) -> bool {
-    match property {
+/// Returns true if two [`normalized`] values are known to mean different things, which the
+/// connector cannot bridge.
+fn differ(property: KvProperty, own: &str, other: &str, connector: Option<Connector>) -> bool {
+    match (property, own, other) {
+        _ if own == other => false,
+        // The cache then has the model's data type, which is never a quantized one.
+        (KvProperty::KvCacheType, "auto", named) | (KvProperty::KvCacheType, named, "auto") => {
+            !matches!(named, "bfloat16" | "float16")
+        }
         // NIXL converts between block sizes.
-        KvProperty::BlockSize => {
+        (KvProperty::BlockSize, ..) => {
             matches!(connector, Some(Connector::Offloading | Connector::Sglang))
         }
         // Only the `OffloadingConnector` identifies blocks by hash; the others identify them by
         // request.
-        KvProperty::HashAlgorithm => connector == Some(Connector::Offloading),
+        (KvProperty::HashAlgorithm, ..) => connector == Some(Connector::Offloading),
         _ => true,
     }
-}
-
-/// One of the engines of a [`Pairing`].
-#[derive(Debug, Clone, Copy)]
-pub struct PairMember<'a> {
-    /// The engine's role.
-    pub role: EngineRole,
-    /// The engine's P/D group. An engine has partners only there.
-    pub group: Option<&'a str>,
-    /// The facts about the engine.
-    pub profile: &'a Arc<PairProfile>,
-    /// Whether the engine is drained, or its pod is not ready. It then counts as no engine's
-    /// partner. An engine that merely fails requests still counts, so that a retry does not mix
-    /// kinds.
-    pub is_withdrawn: bool,
-}
-
-impl<'a> PairMember<'a> {
-    fn side(&self, is_prefill: bool) -> Side<'a> {
-        let profile: &'a PairProfile = self.profile;
-        Side {
-            group: self.group,
-            kind: &profile.kind,
-            is_prefill,
-        }
-    }
-
-    /// Returns `None` for an engine that is neither a prefill nor a decode engine.
-    fn is_prefill(&self) -> Option<bool> {
-        match self.role {
-            EngineRole::Prefill => Some(true),
-            EngineRole::Decode => Some(false),
-            EngineRole::Aggregate | EngineRole::Encode => None,
-        }
-    }
-}
-
-/// Identifies the prefill engines, or the decode engines, of one kind in one P/D group.
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct Side<'a> {
-    group: Option<&'a str>,
-    kind: &'a WeightsKind,
-    is_prefill: bool,
-}
-
-/// The engines that may pair with the same engines.
-#[derive(Debug)]
-struct PairClass {
-    /// The profile of the first member.
-    profile: Arc<PairProfile>,
-    has_own_partner: bool,
 }
 
 /// Which engines of one model may form a pair, if they are in the same P/D group.
 ///
 /// Engines are sorted into numbered *classes*, so that a scheduler compares classes and not
 /// engines. A fleet normally has one class, and a few during a rollout.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Pairing {
-    classes: Vec<PairClass>,
-    /// Each member's position in `classes`.
+    classes: Vec<PairProfile>,
+    /// Each engine's position in `classes`.
     class_numbers: Vec<usize>,
 }
 
+impl Default for Pairing {
+    fn default() -> Self {
+        Self::new(&[])
+    }
+}
+
 impl Pairing {
-    /// Sorts `members` into classes. O(members × classes) at worst.
+    /// The class of an engine about which nothing is known.
+    pub const UNKNOWN_CLASS: usize = 0;
+
+    /// Sorts the engines with these profiles into classes. O(engines + their adapters).
     #[must_use]
-    pub fn new(members: &[PairMember<'_>]) -> Self {
-        let mut in_service = HashMap::<Side<'_>, HashSet<&PairSettings>>::new();
-        for member in members.iter().filter(|member| !member.is_withdrawn) {
-            if let Some(is_prefill) = member.is_prefill() {
-                let side = in_service.entry(member.side(is_prefill)).or_default();
-                side.insert(&member.profile.settings);
+    pub fn new(profiles: &[&PairProfile]) -> Self {
+        // Only an adapter with several paths separates engines, so the others need no class.
+        let mut first_paths = HashMap::new();
+        let mut disputed = HashSet::new();
+        for (name, path) in profiles.iter().flat_map(|profile| &profile.adapter_paths) {
+            if *first_paths.entry(name).or_insert(path) != path {
+                disputed.insert(name);
             }
         }
-        let mut pairing = Self::default();
+        let mut pairing = Self {
+            classes: vec![PairProfile::default()],
+            class_numbers: Vec::new(),
+        };
         let mut numbers = HashMap::new();
-        for member in members {
-            let settings = &member.profile.settings;
-            let own_kind = member
-                .is_prefill()
-                .and_then(|is_prefill| in_service.get(&member.side(!is_prefill)));
-            let mut others = own_kind.into_iter().flatten();
-            let has_own_partner = others.any(|other| settings.conflict(other).is_none());
-            // Without a partner of its own, an engine's kind has no effect. So pods that each have
-            // their own volume share one class.
-            let kind = has_own_partner.then_some(&member.profile.kind);
-            let next = pairing.classes.len();
-            let number = *numbers.entry((settings, kind)).or_insert(next);
-            if number == next {
-                pairing.classes.push(PairClass {
-                    profile: Arc::clone(member.profile),
-                    has_own_partner,
+        for profile in profiles {
+            let mut paths: Vec<_> = profile.adapter_paths.iter().collect();
+            paths.retain(|(name, _)| disputed.contains(name));
+            let class = numbers.entry((&profile.settings, paths));
+            let number = class.or_insert_with_key(|(settings, paths)| {
+                let owned = |&(name, path): &(&String, &String)| (name.clone(), path.clone());
+                pairing.classes.push(PairProfile {
+                    settings: PairSettings::clone(settings),
+                    adapter_paths: paths.iter().map(owned).collect(),
                 });
-            }
-            pairing.class_numbers.push(number);
+                pairing.classes.len() - 1
+            });
+            pairing.class_numbers.push(*number);
         }
         pairing
     }
 
-    /// Returns the class of the member at this position.
+    /// Returns the class of the engine at this position.
     ///
     /// # Panics
-    /// Panics if there is no such member.
+    /// Panics if there is no such engine.
     #[must_use]
     pub fn class(&self, position: usize) -> usize {
         self.class_numbers[position]
+    }
+
+    /// Returns why the engines of two classes may not form a pair.
+    pub(super) fn conflict(&self, one: usize, other: usize) -> Option<PairConflict<'_>> {
+        self.classes[one].conflict(&self.classes[other])
     }
 
     /// Returns true if engines of these two classes may form a pair.
@@ -376,13 +339,7 @@ impl Pairing {
     /// Panics if there is no such class.
     #[must_use]
     pub fn allows(&self, one: usize, other: usize) -> bool {
-        let one = &self.classes[one];
-        let other = &self.classes[other];
-        let have_own_partners = one.has_own_partner && other.has_own_partner;
-        if have_own_partners && !one.profile.has_same_kind(&other.profile) {
-            return false;
-        }
-        one.profile.conflict(&other.profile).is_none()
+        self.conflict(one, other).is_none()
     }
 }
 

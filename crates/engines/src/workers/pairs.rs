@@ -4,12 +4,9 @@
 use kvindex_core::internal::EngineRole;
 use kvindex_core::{DpRank, EngineKind, WorkerId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
 
-use super::pairing::normalized;
 use super::{
-    Connector, KvProperty, PairConflict, PairMember, PairProfile, Pairing, WorkerDefinition,
-    pull_key,
+    Connector, KvProperty, PairConflict, PairProfile, Pairing, WorkerDefinition, pull_key,
 };
 
 /// What is wrong with the pairs of a prefill or decode worker.
@@ -36,24 +33,12 @@ pub enum PairFault {
         cause: String,
         /// What the engine does without a partner.
         outcome: &'static str,
-    },
-    /// The engine is paired with one that may have other weights.
-    #[error("the engine is paired with {partner}, although their weights may differ: {cause}")]
-    Doubtful {
-        /// The id of the other worker.
-        partner: String,
-        /// Why the weights may differ.
-        cause: &'static str,
+        /// Whether equal labels for the weights would end the conflict.
+        needs_label: bool,
     },
 }
 
 impl PairFault {
-    /// Returns false if the worker's pairs may be sound.
-    #[must_use]
-    pub fn is_certain(&self) -> bool {
-        !matches!(self, Self::Doubtful { .. })
-    }
-
     /// Returns how the operator can fix the fault.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
@@ -70,13 +55,16 @@ impl PairFault {
                 "set \"host\" of the engine's p2p tier to its IP address, and give the tier's port with `kvindex \
                  register --replace --peer-port`, or with the pod label kvindex.io/peer-port"
             }
+            Self::NoPartner {
+                needs_label: true, ..
+            } => {
+                "if their weights are equal, give both engines the same label, with the pod label kvindex.io/weights \
+                 or with `kvindex register --replace --weights`; during a rollout, wait for an equal engine of the \
+                 other role"
+            }
             Self::NoPartner { .. } => {
                 "during a rollout, wait for an equal engine of the other role; otherwise start both engines with the \
                  same settings"
-            }
-            Self::Doubtful { .. } => {
-                "label the weights, with the pod label kvindex.io/weights or with `kvindex register --replace \
-                 --weights`; engines with different labels are never paired"
             }
         }
     }
@@ -109,53 +97,42 @@ pub struct CheckedWorker<'a> {
     pub is_withdrawn: bool,
 }
 
+/// Returns the profile of a worker's engine.
+type ProfileSource<'a> = &'a dyn Fn(&WorkerDefinition) -> PairProfile;
+
 /// The workers of one [`PairGroup`].
 #[derive(Debug)]
 struct GroupCheck<'a> {
     workers: Vec<CheckedWorker<'a>>,
-    /// The profiles, in the order of `workers`.
-    profiles: Vec<Arc<PairProfile>>,
     pairing: Pairing,
-    /// The position of the first worker in service with each role and profile. Checking only these
+    /// The position of the first worker in service with each role and class. Checking only these
     /// keeps the check of a uniform fleet linear.
     distinct: Vec<usize>,
 }
 
 impl<'a> GroupCheck<'a> {
-    fn new(workers: Vec<CheckedWorker<'a>>) -> Self {
-        let profiles: Vec<_> = workers
-            .iter()
-            .map(|worker| Arc::new(PairProfile::from_worker(worker.definition)))
-            .collect();
-        let members: Vec<_> = workers
-            .iter()
-            .zip(&profiles)
-            .map(|(worker, profile)| PairMember {
-                role: worker.definition.role(),
-                group: None,
-                profile,
-                is_withdrawn: worker.is_withdrawn,
-            })
-            .collect();
-        let pairing = Pairing::new(&members);
+    fn new(workers: Vec<CheckedWorker<'a>>, profile: ProfileSource<'_>) -> Self {
+        let definitions = workers.iter().map(|worker| worker.definition);
+        let profiles: Vec<_> = definitions.map(profile).collect();
+        let pairing = Pairing::new(&profiles.iter().collect::<Vec<_>>());
         let mut seen = HashSet::new();
         let mut distinct = Vec::new();
-        for (position, member) in members.iter().enumerate() {
-            if !member.is_withdrawn && seen.insert((member.role.name(), member.profile)) {
+        for (position, worker) in workers.iter().enumerate() {
+            let role = worker.definition.role().name();
+            if !worker.is_withdrawn && seen.insert((role, pairing.class(position))) {
                 distinct.push(position);
             }
         }
         Self {
             workers,
-            profiles,
             pairing,
             distinct,
         }
     }
 
-    fn allows(&self, one: usize, other: usize) -> bool {
+    fn conflict(&self, one: usize, other: usize) -> Option<PairConflict<'_>> {
         let pairing = &self.pairing;
-        pairing.allows(pairing.class(one), pairing.class(other))
+        pairing.conflict(pairing.class(one), pairing.class(other))
     }
 
     fn id(&self, position: usize) -> String {
@@ -176,41 +153,17 @@ impl<'a> GroupCheck<'a> {
             definition.is_part_of_pair() && definition.role() != role
         });
         let first = *others.first()?;
-        others.retain(|other| self.allows(position, *other));
-        if others.is_empty() {
-            let conflict = self.profiles[position].conflict(&self.profiles[first])?;
-            return Some(PairFault::NoPartner {
-                partner: self.id(first),
-                cause: describe(conflict),
-                outcome: outcome_without_partner(worker.definition),
-            });
-        }
-        others.into_iter().find_map(|other| {
-            let cause = self.doubt(position, other)?;
-            let partner = self.id(other);
-            Some(PairFault::Doubtful { partner, cause })
-        })
-    }
-
-    /// Returns why two engines without a conflict may have different weights. An origin or a
-    /// revision that is known for only one of them is no reason.
-    fn doubt(&self, one: usize, other: usize) -> Option<&'static str> {
-        if self.profiles[one].has_same_kind(&self.profiles[other]) {
+        let conflict = self.conflict(position, first)?;
+        let is_partner = |other: &usize| self.conflict(position, *other).is_none();
+        if others.iter().any(is_partner) {
             return None;
         }
-        if self.profiles[one].has_label() != self.profiles[other].has_label() {
-            return Some("only one of them has a label for its weights");
-        }
-        if self.profiles[one].has_other_origin(&self.profiles[other]) {
-            return Some("their files come from different volumes, downloads or images");
-        }
-        let revision = |position: usize| {
-            let worker = self.workers[position].definition;
-            worker.transfer.property(KvProperty::Revision)
-        };
-        let is_pinned = |revision: &str| normalized(KvProperty::Revision, revision).is_some();
-        let differs = is_pinned(revision(one)?) != is_pinned(revision(other)?);
-        differs.then_some("only one of them pins its --revision")
+        Some(PairFault::NoPartner {
+            partner: self.id(first),
+            cause: describe(conflict),
+            outcome: outcome_without_partner(worker.definition),
+            needs_label: matches!(conflict, PairConflict::Origin | PairConflict::OneSided(_)),
+        })
     }
 }
 
@@ -230,6 +183,18 @@ fn describe(conflict: PairConflict<'_>) -> String {
             "its {} is {own:?}, and the other's {other:?}",
             property.name()
         ),
+        PairConflict::OneSided(KvProperty::Weights) => {
+            "only one of them has a label for its weights".to_owned()
+        }
+        PairConflict::OneSided(property) => {
+            format!("only one of them has a known {}", property.name())
+        }
+        PairConflict::Origin => {
+            "their files come from different volumes, downloads or images".to_owned()
+        }
+        PairConflict::Adapter(name) => {
+            format!("they have loaded the adapter {name:?} from different paths")
+        }
     }
 }
 
@@ -258,7 +223,10 @@ pub struct PairCheck<'a> {
 impl<'a> PairCheck<'a> {
     /// Collects the workers that have a P/D role or a P/D group. O(workers).
     #[must_use]
-    pub fn new(workers: impl Iterator<Item = CheckedWorker<'a>>) -> Self {
+    pub fn new(
+        workers: impl Iterator<Item = CheckedWorker<'a>>,
+        profile: ProfileSource<'_>,
+    ) -> Self {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         for worker in workers {
             let definition = worker.definition;
@@ -274,7 +242,7 @@ impl<'a> PairCheck<'a> {
                 let id = definition.spec.id.as_str();
                 check.places.insert(id, Place { group, position });
             }
-            check.groups.push(GroupCheck::new(members));
+            check.groups.push(GroupCheck::new(members, profile));
         }
         check
     }
@@ -297,11 +265,9 @@ impl<'a> PairCheck<'a> {
             return None;
         }
         let place = self.places.get(worker.spec.id.as_str())?;
-        match self.groups[place.group].partner_fault(place.position) {
-            // The other faults describe pairs, and this worker is in none.
-            Some(fault) if fault.is_certain() => Some(fault),
-            doubt => own_fault(worker).or(doubt),
-        }
+        // The other faults describe pairs, and a worker without a partner is in none.
+        let no_partner = self.groups[place.group].partner_fault(place.position);
+        no_partner.or_else(|| own_fault(worker))
     }
 }
 

@@ -38,7 +38,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{KvProperty, WorkerDefinition};
 
 /// The properties that must be known, unless the operator has stated with a label that the engines
-/// are equal. A pod shows `ModelOverrides` only if its command line can hide no flag.
+/// are equal. A pod shows their defaults only if its command line can hide no flag.
 const REQUIRED: [KvProperty; 7] = [
     KvProperty::ModelPath,
     KvProperty::Revision,

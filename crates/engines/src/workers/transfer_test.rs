@@ -4,7 +4,7 @@ use kvindex_core::command::GapPolicy;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::workers::{CheckedWorker, PairCheck, PairFault};
+use crate::workers::{CheckedWorker, PairCheck, PairFault, PairProfile};
 use crate::{EngineDescription, ReportGap};
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
@@ -215,7 +215,7 @@ fn fault(
         definition,
         is_withdrawn: false,
     });
-    PairCheck::new(checked).find_fault(&workers[0])
+    PairCheck::new(checked, &PairProfile::from_worker).find_fault(&workers[0])
 }
 
 /// Returns the message for each of these NIXL workers, which differ in one property. An id begins
@@ -227,10 +227,11 @@ fn messages(property: KvProperty, workers: &[(&str, &str)]) -> Vec<String> {
         worker(&json!({"worker_id": id, "role": role}), reported)
     };
     let workers: Vec<_> = workers.iter().map(define).collect();
-    let check = PairCheck::new(workers.iter().map(|definition| CheckedWorker {
+    let checked = workers.iter().map(|definition| CheckedWorker {
         definition,
         is_withdrawn: definition.spec.id.as_str().ends_with("drained"),
-    }));
+    });
+    let check = PairCheck::new(checked, &PairProfile::from_worker);
     let faults = workers.iter().map(|worker| check.find_fault(worker));
     faults
         .map(|fault| fault.as_ref().map(ToString::to_string).unwrap_or_default())
@@ -259,31 +260,17 @@ fn only_an_engine_without_a_partner_is_reported_with_what_it_does() {
 }
 
 #[test]
-fn doubt_is_reported_only_while_the_engines_are_paired() {
-    for (property, cause) in [
-        (KvProperty::ModelFiles, "different volumes"),
-        (KvProperty::Revision, "only one of them pins its --revision"),
-    ] {
-        let other = match property {
-            KvProperty::Revision => KvIdentity::DEFAULT,
-            _ => "b",
-        };
-        let mut workers = vec![("prefill-a", "a"), ("decode-a", "a"), ("decode-b", other)];
-        let found = messages(property, &workers);
-        assert!(found[0].contains("is paired with decode-b"), "{found:?}");
-        assert!(found[1].is_empty() && found[2].contains(cause), "{found:?}");
-        workers.push(("prefill-b", other));
-        assert_eq!(messages(property, &workers), [""; 4]);
-    }
-}
-
-#[test]
 fn pair_has_a_fault_only_if_it_is_known_not_to_work() {
     let nixl = || full_account(Connector::Nixl);
     let silent = TransferSettings::default;
+    let without_connector = TransferSettings {
+        connectors: BTreeSet::new(),
+        lists_all_connectors: false,
+        ..nixl()
+    };
     let none = TransferSettings {
-        lists_all_connectors: true,
-        ..silent()
+        connectors: BTreeSet::new(),
+        ..nixl()
     };
     let mut multi = nixl();
     multi.connectors.insert(Connector::Offloading);
@@ -291,7 +278,7 @@ fn pair_has_a_fault_only_if_it_is_known_not_to_work() {
     let same = json!({});
     for (prefill, decode, written) in [
         (silent(), silent(), &same),
-        (nixl(), silent(), &same),
+        (nixl(), without_connector.clone(), &same),
         (multi, nixl(), &same),
         (nixl(), changed(nixl(), KvProperty::Parallelism), &same),
         (nixl(), changed(nixl(), KvProperty::BlockSize), &same),
@@ -336,7 +323,7 @@ fn pair_has_a_fault_only_if_it_is_known_not_to_work() {
         ),
         (
             full_account(Connector::Mooncake),
-            silent(),
+            without_connector,
             &same,
             "on port 8998",
         ),
@@ -371,9 +358,19 @@ fn command_line_that_may_hide_flags_allows_no_pulls() {
 }
 
 #[test]
-fn label_on_only_one_engine_of_a_pair_is_a_doubt() {
+fn remedy_is_the_label_only_where_equal_labels_help() {
     let nixl = || full_account(Connector::Nixl);
-    let doubt = fault(nixl(), nixl(), &json!({"weights": "v2"})).unwrap();
-    assert!(!doubt.is_certain());
-    assert!(doubt.to_string().contains("only one of them has a label"));
+    let unpinned = with_value(nixl(), KvProperty::Revision, KvIdentity::DEFAULT);
+    let other_files = changed(nixl(), KvProperty::ModelFiles);
+    let other_overrides = changed(nixl(), KvProperty::ModelOverrides);
+    for (decode, written, cause, is_label) in [
+        (nixl(), json!({"weights": "v2"}), "has a label", true),
+        (unpinned, json!({}), "has a known revision", true),
+        (other_files, json!({}), "different volumes", true),
+        (other_overrides, json!({}), "its model_overrides is", false),
+    ] {
+        let fault = fault(nixl(), decode, &written).unwrap();
+        assert!(fault.to_string().contains(cause), "{fault}");
+        assert_eq!(fault.remedy().contains("kvindex.io/weights"), is_label);
+    }
 }

@@ -21,10 +21,19 @@ pub(super) fn origin(
         .filter(|mount| Path::new(model_path).starts_with(&mount.mount_path))
         .max_by_key(|mount| mount.mount_path.len())?;
     let mut volumes = spec.volumes.iter().flatten();
-    let volume = volumes.find(|volume| volume.name == mount.name);
+    let mut volume = volumes.find(|volume| volume.name == mount.name).cloned();
+    // The two roles may name the same volume differently, and only one may write to it.
+    if let Some(volume) = &mut volume {
+        volume.name.clear();
+        if let Some(claim) = &mut volume.persistent_volume_claim {
+            claim.read_only = None;
+        }
+    }
+    let is_writable =
+        |other: &core::VolumeMount| other.name == mount.name && other.read_only != Some(true);
     let may_write = |container: &&core::Container| {
         let mut mounts = container.volume_mounts.iter().flatten();
-        container.name != engine.name && mounts.any(|other| other.name == mount.name)
+        container.name != engine.name && mounts.any(is_writable)
     };
     let containers = spec
         .init_containers
@@ -32,10 +41,11 @@ pub(super) fn origin(
         .flatten()
         .chain(&spec.containers);
     let writers: Vec<_> = containers.filter(may_write).map(writer_inputs).collect();
-    let facts = json!([mount, volume, writers]).to_string();
+    let place = json!([mount.mount_path, mount.sub_path, mount.sub_path_expr]);
+    let facts = json!([place, volume, writers]).to_string();
     // Expose only a digest, because arguments may contain credentials.
     let digest = xxh3_64(facts.as_bytes());
-    Some(format!("volume {} with origin {digest:016x}", mount.name))
+    Some(format!("volume with origin {digest:016x}"))
 }
 
 /// Returns the inputs that determine which files a container writes: its image, command line and

@@ -4,7 +4,7 @@ use hashbrown::HashMap;
 use kvindex_core::ids::Registration;
 use kvindex_core::internal::StreamNumbering;
 use kvindex_core::{DpRank, EngineKind, StreamId};
-use kvindex_engines::workers::{PairMember, PairProfile, Pairing};
+use kvindex_engines::workers::{PairProfile, Pairing};
 use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineRole};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -71,7 +71,7 @@ pub(crate) struct Roster {
     /// Whether P/D disaggregation is mandatory. True for SGLang, whose decode engines cannot
     /// compute a prompt.
     pub(crate) always_splits: bool,
-    /// Which of `engines` may pair, by the roles and groups of their definitions.
+    /// Which of `engines` may pair.
     pairing: Pairing,
     /// Each engine's position in `engines`, indexed by `EngineId`.
     positions: Vec<Option<usize>>,
@@ -82,9 +82,8 @@ pub(crate) struct Roster {
     by_scrape_address: HashMap<String, Vec<usize>>,
     /// One stream-to-engine table for each shard of the index.
     tables: Vec<StreamEngines>,
-    /// The change counter of the node's worker registry when the workers were read; `None` before
-    /// the first read.
-    registry_version: Option<u64>,
+    /// The node's fleet version when the workers were read; `None` before the first read.
+    fleet_version: Option<u64>,
 }
 
 /// Maps one shard's stream numbers (the index's dense ids for engine ranks) to engine ids.
@@ -104,19 +103,19 @@ impl Roster {
         mut add_engine: impl FnMut() -> EngineId,
     ) -> Self {
         // Read the version before the workers, so that a change in between causes another refresh.
-        let registry_version = Some(node.registry_version());
+        let fleet_version = Some(node.fleet_version());
         let numberings: Vec<_> = node.index().internal().stream_numberings().collect();
 
         let shared_peers = node.workers_with_shared_peer_address();
 
         let mut next = Self {
-            registry_version,
+            fleet_version,
             ..Self::default()
         };
         for worker in node.workers_of_model(&key.tenant, &key.model) {
             let spec = &worker.definition.spec;
             next.always_splits |= spec.engine == EngineKind::Sglang;
-            let pair_profile = Arc::new(PairProfile::from_worker(&worker.definition));
+            let pair_profile = Arc::new(node.pair_profile(&worker.definition));
             for dp_rank in worker_ranks(node, &worker) {
                 let stream = StreamId {
                     worker: spec.id.clone(),
@@ -187,60 +186,24 @@ impl Roster {
             .iter()
             .map(|engine| engine.candidate(None, None))
             .collect();
-        self.pairing = self.pairing_among(&candidates);
+        let known = self.engines.iter().map(|engine| &*engine.pair_profile);
+        self.pairing = Pairing::new(&known.collect::<Vec<_>>());
         self.all = Arc::new(ResolvedSet::from_candidates(self, candidates));
     }
 
-    /// Decides which of `candidates` may pair. An engine that is no worker has no known facts.
-    fn pairing_among(&self, candidates: &[Candidate]) -> Pairing {
-        let unknown = Arc::new(PairProfile::default());
-        let members: Vec<_> = candidates
-            .iter()
-            .map(|candidate| {
-                let engine = self.get(candidate.engine);
-                PairMember {
-                    role: candidate.role,
-                    group: candidate.group.as_deref(),
-                    profile: engine.map_or(&unknown, |engine| &engine.pair_profile),
-                    is_withdrawn: engine.is_some_and(|engine| engine.is_withdrawn),
-                }
-            })
-            .collect();
-        Pairing::new(&members)
-    }
-
     /// Returns the scheduler's set of these candidates, with the pairs that they may form.
-    ///
-    /// The decision for the whole model applies, so that a list of only some engines allows no
-    /// further pairs. Only a list that adds prefill or decode engines, or their groups, needs a
-    /// decision of its own.
     pub(super) fn with_pairs(&self, mut candidates: Vec<Candidate>) -> Candidates {
-        let is_as_defined = |candidate: &Candidate| {
-            if !matches!(candidate.role, EngineRole::Prefill | EngineRole::Decode) {
-                return true;
-            }
-            let engine = self.get(candidate.engine);
-            engine.is_some_and(|engine| engine.role.is_some() && engine.group == candidate.group)
-        };
-        if candidates.iter().all(is_as_defined) {
-            for candidate in &mut candidates {
-                if let Some(position) = self.position(candidate.engine) {
-                    candidate.class = self.pairing.class(position);
-                }
-            }
-            return Candidates::new(candidates, |one, other| self.pairing.allows(one, other));
+        for candidate in &mut candidates {
+            let position = self.position(candidate.engine);
+            candidate.class = position.map_or(Pairing::UNKNOWN_CLASS, |at| self.pairing.class(at));
         }
-        let pairing = self.pairing_among(&candidates);
-        for (position, candidate) in candidates.iter_mut().enumerate() {
-            candidate.class = pairing.class(position);
-        }
-        Candidates::new(candidates, |one, other| pairing.allows(one, other))
+        Candidates::new(candidates, |one, other| self.pairing.allows(one, other))
     }
 
     /// Returns true if the workers and the stream numbering are unchanged since they were read.
     /// O(shards).
     pub(crate) fn is_current(&self, node: &Node) -> bool {
-        if self.registry_version != Some(node.registry_version()) {
+        if self.fleet_version != Some(node.fleet_version()) {
             return false;
         }
         let index = node.index();

@@ -115,7 +115,7 @@ async fn address_is_enough_and_new_adapters_appear() {
         adapters,
         block_size: 16,
         cache_tokens: 4096,
-        max_model_len: 0,
+        ..v1::Served::default()
     };
     assert_eq!(listed(&mut server).await.served, Some(expected));
 }

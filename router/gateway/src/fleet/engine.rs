@@ -98,8 +98,8 @@ impl Engine {
             software: (!is_assumed).then_some(kind),
             names: served.names.clone(),
             adapters: served.adapters.clone(),
+            adapter_paths: served.adapter_paths.clone().into_iter().collect(),
             longest_sequence: Some(served.max_model_len).filter(|tokens| *tokens > 0),
-            ..ServedModels::default()
         };
         let cache_tokens = worker.served.as_ref().map(|served| served.cache_tokens);
         let trusts = worker

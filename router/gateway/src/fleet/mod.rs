@@ -354,10 +354,14 @@ impl FleetState {
                 engine.cache_tokens = before.cache_tokens;
             }
             self.own_lists.complete(engine);
-            if !matches!(engine.role, EngineRole::Prefill | EngineRole::Decode) {
+            if matches!(engine.role, EngineRole::Prefill | EngineRole::Decode) {
+                engine.proxy = engine.proxy.take().or_else(|| self.default_proxy.clone());
+                if let Some(served) = &engine.model.served {
+                    let profile = Arc::make_mut(&mut engine.pair_profile);
+                    profile.set_adapter_paths(&served.adapter_paths);
+                }
+            } else {
                 engine.proxy = None;
-            } else if engine.proxy.is_none() {
-                engine.proxy.clone_from(&self.default_proxy);
             }
             if engine.generation > before.generation {
                 scheduler.record_restart(before);

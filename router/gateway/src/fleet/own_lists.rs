@@ -45,6 +45,7 @@ impl OwnLists {
         let mut served = engine.model.served.clone().unwrap_or_default();
         add_missing(&mut served.names, &own.names);
         add_missing(&mut served.adapters, &own.adapters);
+        served.adapter_paths.extend(own.adapter_paths.clone());
         served.longest_sequence = served.longest_sequence.or(own.longest_sequence);
         served.software = own.software.or(served.software);
         engine.has_own_list = engine.model.served.as_ref() != Some(&served);

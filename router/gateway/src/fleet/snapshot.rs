@@ -5,7 +5,7 @@
 
 use kvindex_client::{EngineList, EngineSelection, ListedEngine};
 use kvindex_core::EngineKind;
-use kvindex_engines::workers::{PairMember, Pairing};
+use kvindex_engines::workers::Pairing;
 use kvindex_engines::{ModelSelection, NameListing, UnknownModel, UnlistedNames, select_model};
 use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet};
 use quick_cache::sync::Cache;
@@ -170,16 +170,8 @@ impl FleetSnapshot {
                 .with_role(rank.engine.role.name())
                 .with_pd_group(rank.engine.group.as_deref())
         });
-        let members: Vec<_> = ranks
-            .iter()
-            .map(|rank| PairMember {
-                role: rank.engine.role,
-                group: rank.engine.group.as_deref(),
-                profile: &rank.engine.pair_profile,
-                is_withdrawn: rank.engine.is_withdrawn(),
-            })
-            .collect();
-        let pairing = Pairing::new(&members);
+        let profiles = ranks.iter().map(|rank| &*rank.engine.pair_profile);
+        let pairing = Pairing::new(&profiles.collect::<Vec<_>>());
         let candidates = ranks.iter().enumerate().map(|(position, rank)| Candidate {
             role: rank.engine.role,
             group: rank.engine.group.clone(),
