@@ -44,6 +44,7 @@ mod tests {
         let worker = |id: u32| v1::AwaitedWorker {
             worker_id: id.to_string(),
             reason: if id == 0 { "forged\nline" } else { "loading" }.into(),
+            ..v1::AwaitedWorker::default()
         };
         let printed = lines(&[0, 1, 2, 3, 4, 5].map(worker)).join("\n");
         assert_eq!(printed.lines().count(), 2, "{printed}");

@@ -63,8 +63,8 @@ pub use requests::media::{
     MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia,
 };
 pub use requests::models::{
-    EngineModel, ModelSelection, NameListing, ResolvedName, ServedModels, UnknownModel,
-    UnlistedNames, select_model,
+    EngineModel, ModelSelection, NameListing, ResolvedName, SGLANG_DEFAULT_NAME, ServedModels,
+    UnknownModel, UnlistedNames, distinct_models, select_model,
 };
 pub use requests::needle::Needle;
 pub use requests::outline::{BYTES_PER_TOKEN, EmbeddedMedia, MEDIA_BYTES, Outline, PrefixKey};

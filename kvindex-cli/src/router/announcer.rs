@@ -235,6 +235,7 @@ mod tests {
         let awaited = awaited.iter().map(|id| v1::AwaitedWorker {
             worker_id: (*id).to_owned(),
             reason: "loading".into(),
+            ..v1::AwaitedWorker::default()
         });
         v1::ListWorkersResponse {
             workers: workers.to_vec(),

@@ -2,6 +2,7 @@
 //! convert the request, query the node, convert the answer. A turn is a permit of the node's
 //! concurrency limit. A pool is an external KV-cache store that engines share.
 
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use kvindex_core::internal::PreparedQuery;
 use kvindex_proto::internal::Encoded;
 use kvindex_proto::v1;
 use tokio::task::JoinError;
+use tokio::time::Instant;
 
 use super::Api;
 use super::arrived::Arrived;
@@ -20,8 +22,8 @@ use super::cost::{Cost, SLOW_BYTE_WORK, expect_encoding};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::node::{
-    ChangeAnswer, FindOptions, IfDifferent, PublishError, Registered, WorkerChange, WorkerOrigin,
-    check_pushed_stream, query_for_rollup, unix_ms,
+    ChangeAnswer, FindOptions, IfDifferent, ListedWorker, PublishError, Registered, WorkerChange,
+    WorkerOrigin, check_pushed_stream, query_for_rollup, unix_ms,
 };
 use crate::pool::PoolLookup;
 use kvindex_engines::workers::WorkerDefinition;
@@ -345,7 +347,23 @@ impl Api {
         let awaited = awaited.into_iter().map(|worker| v1::AwaitedWorker {
             worker_id: worker.spec.id.to_string(),
             reason: worker.reason,
+            model: worker.spec.model,
         });
+        // Read the times before the names, so that no list looks newer than it is.
+        let mut listed_at = HashMap::new();
+        if request.with_engine_states {
+            listed_at = self.node.reports().listing_times();
+        }
+        let with_age = |listed: ListedWorker| {
+            let age = listed_at
+                .get(&listed.definition.spec.id)
+                .map(Instant::elapsed);
+            let mut worker = convert::worker(listed);
+            if let Some(served) = &mut worker.served {
+                served.age_ms = age.map(|age| age.as_millis() as u64 + 1);
+            }
+            worker
+        };
         let workers = self.node.list_workers().into_iter();
         let workers = workers.filter(|listed| {
             is_listed(
@@ -370,7 +388,7 @@ impl Api {
             hashings: namespaces
                 .map(|namespace| convert::block_hashing(&namespace))
                 .collect(),
-            workers: workers.map(convert::worker).collect(),
+            workers: workers.map(with_age).collect(),
             pools: pools
                 .map(|(config, state)| convert::pool(config, &state))
                 .collect(),

@@ -248,7 +248,8 @@ impl WorkerPoll<'_> {
     /// Fetches the model names, and a full description if one is due. Returns false if the names
     /// cannot be fetched.
     async fn run(&mut self, turn: &CallTurn) -> bool {
-        let Poller { engines, .. } = self.poller;
+        let Poller { engines, node, .. } = self.poller;
+        let asked_at = Instant::now();
         let asked = engines.asked(&self.worker, &self.address, turn);
         let models = match engines.reader.list_models(asked).await {
             Ok(models) => models.served(&self.worker.base_names),
@@ -282,6 +283,8 @@ impl WorkerPoll<'_> {
             self.describe(turn).await;
             self.publish();
         }
+        node.reports()
+            .record_listing(&self.worker.spec.id, asked_at);
         true
     }
 

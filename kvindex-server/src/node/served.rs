@@ -4,10 +4,11 @@
 use kvindex_core::internal::EngineRole;
 use kvindex_core::{EngineKind, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineDescription, EngineModel, NameListing, ServedModels};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::time::Instant;
 
 use super::ConfirmedTransfer;
 use kvindex_engines::workers::WorkerDefinition;
@@ -207,6 +208,9 @@ pub struct EngineReports {
     table: RwLock<ReportTable>,
     /// Counts the changes of the adapters' paths at prefill and decode engines.
     adapter_changes: AtomicU64,
+    /// Maps each worker to the start of the last call for which its engine listed its models. Not
+    /// part of the reports, because it changes with every poll.
+    listed_at: Mutex<HashMap<WorkerId, Instant>>,
 }
 
 impl EngineReports {
@@ -298,7 +302,18 @@ impl EngineReports {
     }
 
     pub(crate) fn remove(&self, worker: &WorkerId) {
+        self.listed_at.lock().remove(worker);
         self.table.write().remove(worker);
+    }
+
+    /// Records that a worker's stored report has the names for which the node asked at `asked_at`.
+    pub(crate) fn record_listing(&self, worker: &WorkerId, asked_at: Instant) {
+        self.listed_at.lock().insert(worker.clone(), asked_at);
+    }
+
+    /// Returns the last time of [`Self::record_listing`] for each worker. O(workers).
+    pub(crate) fn listing_times(&self) -> HashMap<WorkerId, Instant> {
+        self.listed_at.lock().clone()
     }
 
     /// Returns the first `count` names that select an adapter at a tenant's engines.

@@ -6,10 +6,13 @@ use axum::response::{IntoResponse, Response};
 use kvindex_engines::{Api, UnknownModel};
 use kvindex_resilience::Overloaded;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Maximum size of a request's body: a million tokens of text and some images.
 pub(crate) const MAX_BODY: usize = 64 << 20;
+/// Maximum number of models that a refusal names.
+const MAX_NAMED_MODELS: usize = 32;
 
 /// An error response for the client. Its text names no engine.
 #[derive(Debug, Clone, PartialEq)]
@@ -111,6 +114,17 @@ impl Refusal {
 
     pub(crate) fn no_endpoints(message: impl Into<String>) -> Self {
         Self::new(RefusalReason::NoEndpoints, message)
+    }
+
+    /// Returns the refusal of a request that names none of several `models`.
+    pub(crate) fn model_required(models: &BTreeSet<&String>) -> Self {
+        let names = models.iter().take(MAX_NAMED_MODELS);
+        let names: Vec<_> = names.map(|name| name.as_str()).collect();
+        let message = format!(
+            "model: is required, because several models are served: {}; GET /v1/models lists all names",
+            names.join(", ")
+        );
+        Self::new(RefusalReason::InvalidBody, message)
     }
 
     pub(crate) fn nothing_decodes() -> Self {

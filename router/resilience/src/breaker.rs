@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | closed, half-open | a probe fails, or ends while the errors show a fault | open for errors |
 //! | closed, half-open | the engine is silent while a peer works | open as stalled |
-//! | open | after a pause, a probe is answered | half-open |
+//! | open | after a pause, a probe is answered, even with an error status | half-open |
 //! | open as stalled | the engine works | closed |
 //! | half-open | a request succeeds | closed |
 //! | half-open | a confirmed or lone error | open, with a longer pause |
@@ -119,7 +119,11 @@ impl Breaker {
 
     /// Returns true if the engine is reachable, awake and not ejected for errors or silence.
     pub(crate) fn is_in_service(&self) -> bool {
-        self.is_present() && !matches!(self.state, BreakerState::Open { .. })
+        self.is_present() && !self.is_open()
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.state, BreakerState::Open { .. })
     }
 
     /// Returns true if the engine seems to take part in a fleet-wide pause, and has no other fault.
@@ -193,7 +197,7 @@ impl Breaker {
         self.rejected_flows = Flows::Empty;
         self.run.clear();
         self.probing.is_wanted = false;
-        if !matches!(self.state, BreakerState::Open { .. }) {
+        if !self.is_open() {
             self.state = BreakerState::Closed;
             self.ejections = 0;
         }
@@ -221,7 +225,7 @@ impl Breaker {
     /// Ejects the engine unless its breaker is open. With each consecutive ejection, the pause
     /// before a trial grows: 0, 1, 3, 7, 15, then 30 s.
     pub(crate) fn eject(&mut self, now: Duration, reason: EjectionReason) {
-        if matches!(self.state, BreakerState::Open { .. }) {
+        if self.is_open() {
             return;
         }
         let pause = Duration::from_secs((1 << self.ejections.min(8)) - 1).min(MAX_PAUSE);

@@ -12,8 +12,9 @@ pub enum Probe {
     Rejected,
     /// The engine is alive, but full.
     Refused,
-    /// The engine has answered with an error of its own, the connection was lost, or its host
-    /// cannot be reached.
+    /// The engine has answered with an error of its own. It may serve other requests all the same.
+    Erred,
+    /// The engine's core is dead, the connection was lost, or its host cannot be reached.
     Failed,
     /// The engine's host refused the connection. This does not imply that open requests are stuck:
     /// an engine that shuts down closes its port and finishes them, and a dead one has already

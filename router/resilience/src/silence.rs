@@ -179,7 +179,10 @@ impl Silence {
     }
 
     fn has_failed_probe(&self) -> bool {
-        matches!(self.probe, Some(Probe::TimedOut | Probe::Failed))
+        matches!(
+            self.probe,
+            Some(Probe::TimedOut | Probe::Failed | Probe::Erred)
+        )
     }
 
     /// Returns true if the engine has been silent for `eject_after` while a peer made progress, and

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The value of `model` that SGLang assumes if a request has none. Its examples also send it.
-const SGLANG_DEFAULT_NAME: &str = "default";
+pub const SGLANG_DEFAULT_NAME: &str = "default";
 
 /// What an engine lists in `/v1/models`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -95,15 +95,20 @@ impl EngineModel {
 
     /// Returns true if the engine is known to refuse a name that it does not serve. Only vLLM does.
     /// SGLang and llama.cpp answer any name with their model.
-    fn checks_names(&self) -> bool {
+    #[must_use]
+    pub fn checks_names(&self) -> bool {
         self.software() == Some(EngineKind::Vllm)
     }
 
-    fn software(&self) -> Option<EngineKind> {
+    /// Returns the software that the engine has identified itself as.
+    #[must_use]
+    pub fn software(&self) -> Option<EngineKind> {
         self.served.as_ref()?.software
     }
 
-    fn is_sglang(&self) -> bool {
+    /// Returns true if the engine says that it is SGLang, or else if its worker does.
+    #[must_use]
+    pub fn is_sglang(&self) -> bool {
         self.software().unwrap_or(self.kind) == EngineKind::Sglang
     }
 
@@ -112,7 +117,9 @@ impl EngineModel {
         self.indexed.iter().chain(listed)
     }
 
-    fn has_name(&self, name: &str) -> bool {
+    /// Returns true if `name` is a name of the base model.
+    #[must_use]
+    pub fn has_name(&self, name: &str) -> bool {
         self.names().any(|known| known == name)
     }
 
@@ -277,6 +284,20 @@ pub fn select_model<E>(
         adapter,
         listing,
     })
+}
+
+/// Returns the names of the models that these engines serve, as far as they are known. Aliases and
+/// adapters are no further models, so engines that share a model give one name.
+pub fn distinct_models<'a>(engines: &[&'a EngineModel]) -> BTreeSet<&'a str> {
+    let mut named = engines.to_vec();
+    named.retain(|engine| engine.names().next().is_some());
+    let first_names = named.iter().filter_map(|engine| engine.names().next());
+    let names: BTreeSet<&str> = first_names.map(String::as_str).collect();
+    let is_common = |name: &&&str| named.iter().all(|engine| engine.has_name(name));
+    match names.iter().find(is_common) {
+        Some(common) => BTreeSet::from([*common]),
+        None => names,
+    }
 }
 
 /// Returns an indexed model name that all indexed engines serve.

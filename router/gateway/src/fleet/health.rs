@@ -30,7 +30,7 @@ pub(super) enum Scrape {
     NotListening,
     /// The connection failed for any other reason.
     Unreachable,
-    /// The engine was unreachable, and has returned with another model than the known one.
+    /// The engine answers, but may have another model than the known one.
     OtherModel,
     Failed,
     /// No answer within [`SCRAPE_TIMEOUT`].
@@ -80,6 +80,10 @@ pub(super) struct Health {
     /// Whether the gateway's own last scrape failed although the engine's host responded.
     has_failed_scrape: bool,
     is_unreachable: bool,
+    /// When a connection to the engine last failed.
+    failed_at: Option<Instant>,
+    /// When a node last asked for the engine's models, and got them.
+    node_listed_at: Option<Instant>,
     /// Whether the engine counts as unreachable only because of [`Scrape::OtherModel`].
     has_other_model: bool,
     own_scrape_cost: ScrapeCost,
@@ -112,8 +116,18 @@ impl Health {
 
     /// Records a failed connection. The engine stays unreachable until it answers the gateway's own
     /// scrape.
-    pub(super) fn record_unreachable(&mut self) {
+    pub(super) fn record_unreachable(&mut self, now: Instant) {
         self.is_unreachable = true;
+        self.failed_at = Some(now);
+    }
+
+    pub(super) fn record_node_list(&mut self, asked_at: Instant) {
+        self.node_listed_at = self.node_listed_at.max(Some(asked_at));
+    }
+
+    /// Returns true if a node has read the engine's models since the last failed connection.
+    pub(super) fn has_node_list_since_failure(&self) -> bool {
+        self.node_listed_at > self.failed_at
     }
 
     /// Returns the last metrics, from a node's scrape or the gateway's own.
@@ -167,6 +181,9 @@ impl Health {
     pub(super) fn record_scrape(&mut self, scrape: Scrape, now: Instant) {
         self.is_unreachable = scrape.leaves_unreachable();
         self.has_other_model = matches!(scrape, Scrape::OtherModel);
+        if self.is_unreachable && !self.has_other_model {
+            self.failed_at = Some(now);
+        }
         self.has_failed_scrape = matches!(scrape, Scrape::NotListening | Scrape::Failed);
         if let Scrape::Answered(metrics) = scrape {
             self.record_metrics(metrics, now);
@@ -352,7 +369,7 @@ mod tests {
         );
         assert!(!health.needs_scrape(start + 19 * SECOND));
         assert!(health.needs_scrape(start + 20 * SECOND));
-        health.record_unreachable();
+        health.record_unreachable(start);
         assert!(health.needs_scrape(start + SECOND));
     }
 
@@ -360,7 +377,7 @@ mod tests {
     fn node_does_not_bring_back_an_engine_that_this_process_cannot_reach() {
         let mut health = Health::default();
         let start = Instant::now();
-        health.record_unreachable();
+        health.record_unreachable(start);
         health.record_node_scrape(scrape(start, 0), start);
         assert_eq!(health.presence(), Presence::Unreachable);
         assert!(health.needs_scrape(start));

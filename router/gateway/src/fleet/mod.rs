@@ -11,6 +11,7 @@ mod local;
 mod monitor;
 mod own_lists;
 mod probe;
+mod returns;
 mod saved;
 mod snapshot;
 mod state;
@@ -27,7 +28,7 @@ use kvindex_kubernetes::PoolPod;
 use kvindex_net::ServerTrust;
 use kvindex_scheduler::EngineRole;
 use parking_lot::RwLock;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -42,6 +43,7 @@ pub(crate) use local::{LocalReservation, LocalScheduler};
 use own_lists::OwnLists;
 pub use probe::ProbeKey;
 pub(crate) use probe::probe_loop;
+use returns::list_ages;
 pub(crate) use saved::EnginesFile;
 use saved::{ListRevision, SavedWorkers};
 pub(crate) use snapshot::{FleetSnapshot, NumberedEngine, Rank, Selection};
@@ -81,8 +83,11 @@ pub struct Fleet {
 struct FleetState {
     workers: WorkerList,
     hashings: Vec<v1::BlockHashing>,
-    /// Whether the node's configuration lists an engine that has never answered.
-    has_awaited_engines: bool,
+    /// The models of the engines that the node's configuration lists, and that have never answered.
+    /// A model that only its engine can name is the empty string.
+    awaited_models: BTreeSet<String>,
+    /// The models of the workers whose addresses are not usable, and which are in no snapshot.
+    unaddressed_models: BTreeSet<String>,
     addresses: Arc<AddressTable>,
     /// The pods of the `InferencePool`. With `None`, every worker with an address is an engine.
     pods: Option<Vec<PoolPod>>,
@@ -152,12 +157,15 @@ impl Fleet {
         let mut state = self.state.write();
         state.addresses = Arc::new(addresses);
         let version = listed.list_version.unwrap_or_default();
+        let mut list_ages = list_ages(&listed.workers);
         match state.workers.update(listed.workers, &version) {
             ListAge::Newest => {
                 state.hashings = listed.hashings;
-                state.has_awaited_engines = !listed.awaited_workers.is_empty();
+                let awaited = listed.awaited_workers.into_iter();
+                state.awaited_models = awaited.map(|worker| worker.model).collect();
             }
             ListAge::Outdated => {
+                list_ages.clear();
                 tracing::debug!(
                     ?version,
                     "a node's list of workers is outdated; keeping the newer one"
@@ -166,6 +174,7 @@ impl Fleet {
         }
         state.update_engines(&self.scheduler, &self.supervisor);
         drop(state);
+        self.record_list_ages(&list_ages, asked_at);
         self.record_engine_states(&listed.engine_states, asked_at);
         Ok(())
     }
@@ -290,8 +299,34 @@ impl Fleet {
     /// loading. SDKs retry its status 503, but not a 404.
     pub(crate) fn refusal_while_loading(&self) -> Option<Refusal> {
         let message = "no ready engine serves this model, but a listed engine has not answered yet and may be loading it";
-        let has_awaited_engines = self.state.read().has_awaited_engines;
+        let has_awaited_engines = !self.state.read().awaited_models.is_empty();
         has_awaited_engines.then(|| Refusal::no_endpoints(message))
+    }
+
+    /// Checks that a request without a model's name can only mean the model of `selection`. Engines
+    /// that are down count too, because the request must not change its meaning with their health.
+    ///
+    /// # Errors
+    /// Status 400 if the fleet has several models, and 503 while it may have a further one.
+    pub(crate) fn check_only_model(&self, selection: &Selection) -> Result<(), Refusal> {
+        let state = self.state.read();
+        let is_served = |name: &String| {
+            let mut engines = selection.engines.iter();
+            engines.any(|numbered| numbered.engine.model.has_name(name))
+        };
+        let absent = state.awaited_models.iter().chain(&state.unaddressed_models);
+        let further = absent.filter(|name| !name.is_empty() && !is_served(name));
+        let models: BTreeSet<_> = selection.distinct_models.iter().chain(further).collect();
+        if models.len() > 1 {
+            return Err(Refusal::model_required(&models));
+        }
+        let may_get_second = state.unlisted_names == UnlistedNames::CheckingEngines;
+        if may_get_second && state.awaited_models.contains("") {
+            let message = "the request names no model, and a listed engine has not answered yet and may be loading \
+                another one; set `model`, or retry later";
+            return Err(Refusal::no_endpoints(message));
+        }
+        Ok(())
     }
 
     /// Returns how the index hashes a model's prompts; `None` if that differs between the model's
@@ -335,6 +370,11 @@ impl FleetState {
         let mut engines = engine::from_workers(self.workers.all(), &self.addresses);
         if let Some(pods) = &self.pods {
             engines = engine::from_pods(pods, &engines);
+        } else {
+            let is_unusable = |address: &String| self.addresses.get(address).is_none();
+            let workers = self.workers.all();
+            let unaddressed = workers.filter(|worker| worker.address.iter().any(is_unusable));
+            self.unaddressed_models = unaddressed.map(|worker| worker.model.clone()).collect();
         }
         let mut known: HashMap<_, _> = self
             .snapshot

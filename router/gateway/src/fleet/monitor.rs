@@ -14,12 +14,12 @@ use tokio::time::{sleep_until, timeout};
 
 use super::closed_port::is_closed_port;
 use super::health::{NodeScrape, SCRAPE_TIMEOUT, Scrape, ScrapeUse};
-use super::{CHECK_TIMEOUT, Engine, Fleet};
+use super::{Engine, Fleet, ProbeKey};
 
 impl Fleet {
     /// Checks once per `TICK` whether each engine needs a scrape, and advances the local scheduler
     /// and the circuit breakers. Never returns.
-    pub(crate) async fn monitor_loop(self: Arc<Self>) {
+    pub(crate) async fn monitor_loop(self: Arc<Self>, key: ProbeKey) {
         let mut checks = JoinSet::new();
         loop {
             while let Some(ended) = checks.try_join_next() {
@@ -38,7 +38,8 @@ impl Fleet {
             for (i, engine) in (0..).zip(engines) {
                 sleep_until(began + pause * i).await;
                 let fleet = Arc::clone(&self);
-                checks.spawn(async move { fleet.scrape_if_needed(&engine).await });
+                let key = key.clone();
+                checks.spawn(async move { fleet.scrape_if_needed(&engine, &key).await });
             }
             sleep_until(began + TICK).await;
         }
@@ -78,16 +79,19 @@ impl Fleet {
     }
 
     /// Scrapes the engine if no node does, or if the node's scrape fails within one tick.
-    async fn scrape_if_needed(&self, engine: &Engine) {
+    async fn scrape_if_needed(&self, engine: &Engine, key: &ProbeKey) {
         let node_failed = engine.state.node_failed.notified();
         let is_needed = engine.state.health.lock().needs_scrape(Instant::now());
-        if is_needed || timeout(TICK, node_failed).await.is_ok() {
-            self.scrape(engine).await;
+        if is_needed {
+            self.scrape(engine, key).await;
+        } else if timeout(TICK, node_failed).await.is_ok() {
+            self.scrape(engine, key).await;
+            self.check_model(engine, key).await;
         }
     }
 
     /// Scrapes the engine, unless the previous scrape is still in progress.
-    async fn scrape(&self, engine: &Engine) {
+    async fn scrape(&self, engine: &Engine, key: &ProbeKey) {
         let Ok(_scraping) = engine.state.scraping.try_lock() else {
             return;
         };
@@ -116,29 +120,23 @@ impl Fleet {
         };
         let presence = engine.state.health.lock().presence();
         let has_returned = presence == Presence::Unreachable && !scrape.leaves_unreachable();
-        if has_returned && self.lists_other_model(engine).await {
-            if !engine.state.has_other_model() {
-                tracing::info!(
-                    engine = %engine.address.authority,
-                    "engine has returned with another model; it gets no requests until a node reports that model"
-                );
-            }
+        if has_returned && !self.has_kept_model(engine, key).await {
             scrape = Scrape::OtherModel;
         }
-        engine
-            .state
-            .health
-            .lock()
-            .record_scrape(scrape, Instant::now());
-        self.supervisor.update_presence(&engine.state);
+        self.record_scrape(engine, scrape);
     }
 
-    /// Returns true if the engine's model list contradicts what the nodes have reported. A list
-    /// that cannot be read contradicts nothing.
-    async fn lists_other_model(&self, engine: &Engine) -> bool {
-        let asked = engine.next_reading().await;
-        let answer = timeout(CHECK_TIMEOUT, self.reader.list_models(asked)).await;
-        answer.is_ok_and(|list| list.is_ok_and(|list| engine.is_contradicted_by(&list)))
+    pub(super) fn record_scrape(&self, engine: &Engine, scrape: Scrape) {
+        if matches!(scrape, Scrape::OtherModel) && !engine.state.has_other_model() {
+            tracing::info!(
+                engine = %engine.address.authority,
+                "engine answers again, but has not listed its known model; it gets no requests until it does, or a node \
+                 reports its model. If it needs a key, set --engine-key-file"
+            );
+        }
+        let state = &engine.state;
+        state.health.lock().record_scrape(scrape, Instant::now());
+        self.supervisor.update_presence(state);
     }
 }
 

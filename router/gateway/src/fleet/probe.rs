@@ -3,15 +3,20 @@
 //!
 //! A probe never carries a client's credential, because that client's quota or permissions must not
 //! affect an engine's health.
+//!
+//! An engine that does not generate gets no such request, because SGLang's embedding servers exit
+//! at one. The engine is asked each time, since it may have restarted with other flags.
 
 use axum::http::{HeaderMap, StatusCode};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvindex_engines::{EngineCall, read_api_key};
+use kvindex_core::EngineKind;
+use kvindex_engines::{EngineCall, EngineError, read_api_key};
 use kvindex_net::Renewable;
 use kvindex_resilience::Failure;
 use kvindex_resilience::{EngineKey, PROBE_TIMEOUT, Probe};
-use serde_json::json;
+use kvindex_scheduler::EngineRole;
+use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::time::timeout;
@@ -24,7 +29,7 @@ use crate::response::{ResponseEvent, ResponseReader};
 /// Maximum size of the response to a probe.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
-/// The operator's API key for the engines, which the gateway sends only with probes. The default is
+/// The operator's API key for the engines, which the gateway sends only with its own checks. The default is
 /// no key.
 #[derive(Debug, Clone)]
 pub struct ProbeKey(Renewable<HeaderMap>);
@@ -57,6 +62,11 @@ impl ProbeKey {
     pub fn headers(&self) -> HeaderMap {
         self.0.last()
     }
+
+    /// Returns the headers that carry the key as it is now.
+    pub(super) async fn current_headers(&self) -> HeaderMap {
+        self.0.current().await
+    }
 }
 
 /// Sends the probes that the breakers request. Never returns.
@@ -75,29 +85,68 @@ pub(crate) async fn probe_loop(fleet: Arc<Fleet>, key: ProbeKey) {
 }
 
 async fn probe_and_record(fleet: &Fleet, key: &ProbeKey, breaker: EngineKey, engine: Arc<Engine>) {
-    let mut probe = ask_for_tokens(fleet, key, &engine).await;
-    if probe == Probe::Rejected && has_dead_core(fleet, &engine).await {
+    let asking = timeout(PROBE_TIMEOUT, ask_for_tokens(fleet, key, &engine));
+    let (answer, ()) = tokio::join!(asking, fleet.check_model(&engine, key));
+    let mut probe = match answer {
+        Ok(Ok(probe)) => probe,
+        Ok(Err(error)) if is_closed_port(&error) => Probe::NotListening,
+        Ok(Err(_)) => Probe::Failed,
+        Err(_) => Probe::TimedOut,
+    };
+    if probe == Probe::NotListening {
+        fleet.supervisor.record_unreachable(&engine.state);
+    }
+    if matches!(probe, Probe::Rejected | Probe::Erred) && has_dead_core(fleet, &engine).await {
         probe = Probe::Failed;
     }
     fleet.supervisor.record_probe(breaker, probe);
 }
 
-async fn ask_for_tokens(fleet: &Fleet, key: &ProbeKey, engine: &Engine) -> Probe {
+async fn ask_for_tokens(
+    fleet: &Fleet,
+    key: &ProbeKey,
+    engine: &Engine,
+) -> Result<Probe, EngineError> {
+    let headers = key.current_headers().await;
+    if !may_generate(fleet, &headers, engine).await? {
+        return Ok(Probe::Rejected);
+    }
     let mut body = json!({"prompt": "a", "max_tokens": 2, "stream": true});
     let served = engine.model.served.as_ref();
     let served = served.and_then(|served| served.names.first());
     if let Some(name) = served.or(engine.model.indexed.as_ref()) {
         body["model"] = name.as_str().into();
     }
-    let headers = key.0.current().await;
     let call = EngineCall::post("/v1/completions", body.to_string()).with_headers(headers);
     let answer = fleet.http.fetch(&engine.address, call, MAX_PROBE_BYTES);
-    match timeout(PROBE_TIMEOUT, answer).await {
-        Ok(Ok((status, body))) => judge(status, &body),
-        Ok(Err(error)) if is_closed_port(&error) => Probe::NotListening,
-        Ok(Err(_)) => Probe::Failed,
-        Err(_) => Probe::TimedOut,
+    let (status, body) = answer.await?;
+    Ok(judge(status, &body))
+}
+
+/// Returns false for an encoder, and for SGLang unless it says that it generates.
+async fn may_generate(
+    fleet: &Fleet,
+    headers: &HeaderMap,
+    engine: &Engine,
+) -> Result<bool, EngineError> {
+    if engine.role == EngineRole::Encode {
+        return Ok(false);
     }
+    // vLLM has no route for completions if its model does not generate.
+    if engine.model.software() == Some(EngineKind::Vllm) {
+        return Ok(true);
+    }
+    // Older releases have only the second route.
+    for path in ["/model_info", "/get_model_info"] {
+        let call = EngineCall::get(path).with_headers(headers.clone());
+        let answer = fleet.http.fetch(&engine.address, call, MAX_PROBE_BYTES);
+        let (_, body) = answer.await?;
+        let info: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if let Some(is_generation) = info["is_generation"].as_bool() {
+            return Ok(is_generation);
+        }
+    }
+    Ok(!engine.model.is_sglang())
 }
 
 /// Returns true if `/health` responds with 503, as vLLM does once its core has died. That route
@@ -126,7 +175,7 @@ fn judge(status: StatusCode, body: &[u8]) -> Probe {
         // A 404 does not count as a failure, because the engine may lack the probe's route.
         _ if status == StatusCode::NOT_FOUND => Probe::Rejected,
         Some(Some(Failure::Refused)) => Probe::Refused,
-        Some(Some(_)) => Probe::Failed,
+        Some(Some(_)) => Probe::Erred,
         Some(None) | None => Probe::Rejected,
     }
 }

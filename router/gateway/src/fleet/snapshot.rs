@@ -6,7 +6,9 @@
 use kvindex_client::{EngineList, EngineSelection, ListedEngine};
 use kvindex_core::EngineKind;
 use kvindex_engines::workers::Pairing;
-use kvindex_engines::{ModelSelection, NameListing, UnknownModel, UnlistedNames, select_model};
+use kvindex_engines::{
+    ModelSelection, NameListing, UnknownModel, UnlistedNames, distinct_models, select_model,
+};
 use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet};
 use quick_cache::sync::Cache;
 use std::collections::{BTreeSet, HashMap};
@@ -77,6 +79,8 @@ pub(crate) struct Selection {
     /// The LoRA adapter, as the engines' events name it.
     pub(crate) adapter: Option<String>,
     pub(crate) listing: NameListing,
+    /// The names of the models that `engines` serve, without aliases and adapters.
+    pub(super) distinct_models: Vec<String>,
     /// The smallest `max_model_len` reported by any of `engines`.
     pub(crate) smallest_limit: Option<u32>,
     /// The largest `max_model_len`; `None` unless all engines reported theirs.
@@ -270,8 +274,14 @@ impl FleetSnapshot {
             .collect();
         let are_all_limits_known = limits.len() == selected.engines.len();
         let largest = limits.iter().copied().max();
+        let models = selected
+            .engines
+            .iter()
+            .map(|numbered| &numbered.engine.model);
+        let models = distinct_models(&models.collect::<Vec<_>>());
         Selection {
             ranks,
+            distinct_models: models.into_iter().map(str::to_owned).collect(),
             model_engines,
             has_equal_peers: have_equal_peers(
                 selected.engines.iter().map(|numbered| &*numbered.engine),

@@ -191,7 +191,7 @@ impl LiveState {
         breaker.map_or(Condition::Ready, |breaker| breaker.condition)
     }
 
-    /// Returns true if the engine has restarted with another model, which no node has reported yet.
+    /// Returns true if the engine answers again, but is kept out because of its model.
     pub(crate) fn has_other_model(&self) -> bool {
         self.health.lock().has_other_model()
     }

@@ -112,7 +112,7 @@ impl Supervisor {
     /// Records a failed connection. The engine stays unreachable until it answers the gateway's own
     /// scrape.
     pub(crate) fn record_unreachable(&self, engine: &LiveState) {
-        engine.health.lock().record_unreachable();
+        engine.health.lock().record_unreachable(Instant::now());
         self.update_presence(engine);
     }
 

@@ -77,7 +77,7 @@ impl EligibleEngines {
         let selection = snapshot
             .select(request.model.as_deref())
             .map_err(|unknown| fleet.refusal_while_loading().unwrap_or(unknown.into()))?;
-        Self::from_selection(request, snapshot, &selection, &fleet.supervisor, retry)
+        Self::from_selection(request, snapshot, &selection, fleet, retry)
     }
 
     /// Like [`find`](Self::find) for a first attempt, within the subset that a gateway allows.
@@ -97,16 +97,19 @@ impl EligibleEngines {
         let selection = snapshot
             .select_among(request.model.as_deref(), is_allowed)
             .map_err(|unknown| fleet.refusal_while_loading().unwrap_or(unknown.into()))?;
-        Self::from_selection(request, snapshot, &selection, &fleet.supervisor, None)
+        Self::from_selection(request, snapshot, &selection, fleet, None)
     }
 
     fn from_selection(
         request: &ClientRequest,
-        fleet: Arc<FleetSnapshot>,
+        snapshot: Arc<FleetSnapshot>,
         selection: &Arc<Selection>,
-        supervisor: &Arc<Supervisor>,
+        fleet: &Fleet,
         retry: Option<Retry>,
     ) -> Result<Self, Refusal> {
+        if request.implies_model {
+            fleet.check_only_model(selection)?;
+        }
         let selection = match &selection.with_loaders {
             Some(with_loaders) if request.has_adapter_on_demand() => Arc::clone(with_loaders),
             _ => Arc::clone(selection),
@@ -114,12 +117,16 @@ impl EligibleEngines {
         let mut eligible = Self {
             ranks: selection.ranks.clone(),
             suitable: EngineSet::default(),
-            supervisor: Arc::clone(supervisor),
+            supervisor: Arc::clone(&fleet.supervisor),
             retry,
             retry_targets: None,
-            fleet,
+            fleet: snapshot,
             selection,
         };
+        if request.implies_model {
+            // A pod that the index does not know yet may have another model.
+            eligible.prefer(|engine| engine.model.indexed.is_some());
+        }
         if let Some((address, _)) = &request.owner {
             eligible.prefer(|engine| engine.address.authority == *address);
         }
@@ -146,11 +153,12 @@ impl EligibleEngines {
             // A stored response exists on only one engine, so that engine serves it even while
             // withdrawn.
             let is_owner = owner == Some(&engine.address.authority);
-            // The breakers keep unreachable engines as a last resort, which this one must not be.
-            let has_other_model =
-                condition == Condition::Unreachable && engine.state.has_other_model();
+            // The breakers keep unreachable engines as a last resort, but one that is back may have
+            // another model.
+            let may_have_other_model =
+                condition == Condition::Unreachable && !may_be_last_resort(engine, request);
             if condition == Condition::Asleep
-                || has_other_model
+                || may_have_other_model
                 || engine.is_withdrawn() && !is_owner
             {
                 left_out.push(numbered);
@@ -171,7 +179,7 @@ impl EligibleEngines {
         }
         if !is_any_awake {
             let message = "all engines for this request are drained or asleep, or their pods are not ready, \
-                or they have restarted with another model";
+                or they were unreachable and have not listed their model again";
             return Err(Refusal::no_endpoints(message));
         }
         let left_out = collect_ranks(left_out);
@@ -430,6 +438,14 @@ impl EligibleEngines {
 fn collect_ranks<'a>(engines: impl IntoIterator<Item = &'a NumberedEngine>) -> EngineSet {
     let ids = engines.into_iter().flat_map(|numbered| &numbered.ids);
     ids.copied().collect()
+}
+
+/// Returns true if an unreachable engine may get the request before its list is read again.
+fn may_be_last_resort(engine: &Engine, request: &ClientRequest) -> bool {
+    // Nothing can confirm the model of an engine without a list.
+    let has_no_list = engine.model.served.is_none();
+    let checks_name = engine.model.checks_names() && !request.implies_model;
+    has_no_list || checks_name && !engine.state.has_other_model()
 }
 
 fn needs_prefill_engine(engine: &Engine) -> bool {

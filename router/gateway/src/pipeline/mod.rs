@@ -183,7 +183,10 @@ impl Pipeline {
             "worker list",
             Arc::clone(&self.fleet).refresh_loop(on_refresh),
         );
-        tasks.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
+        tasks.spawn(
+            "engine monitor",
+            Arc::clone(&self.fleet).monitor_loop(self.options.probe_key.clone()),
+        );
         let probes = probe_loop(Arc::clone(&self.fleet), self.options.probe_key.clone());
         tasks.spawn("engine probes", probes);
         tasks

@@ -3,7 +3,9 @@
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use kvindex_core::EngineKind;
-use kvindex_engines::{Api, ClientName, RequestBody, TransferOptions, Truncation, large_work};
+use kvindex_engines::{
+    Api, ClientName, RequestBody, SGLANG_DEFAULT_NAME, TransferOptions, Truncation, large_work,
+};
 use kvindex_scheduler::FlowId;
 use std::error::Error;
 use std::time::Instant;
@@ -63,6 +65,8 @@ pub(crate) struct ClientRequest {
     /// Whether the request runs inference. Only such requests show whether an engine works.
     pub(super) computes: bool,
     pub(super) model: Option<String>,
+    /// Whether the request is for a model, but leaves it to the fleet which one.
+    pub(super) implies_model: bool,
     /// The lookup result for `model`, if it is an adapter or no engine lists it.
     pub(super) requested_name: Option<RequestedName>,
     pub(super) credentials: HeaderMap,
@@ -253,6 +257,7 @@ impl ClientRequest {
             status_rules,
             session: SessionId::read(head.headers, body.as_ref()),
             client: ClientName::from_user_agent(head.header("user-agent").unwrap_or_default()),
+            implies_model: false,
             requested_name: None,
             owner: None,
             record: head.record.clone(),
@@ -275,8 +280,21 @@ impl ClientRequest {
                 .owner_of_response(&id, &request, &pipeline.fleet)
                 .await;
         }
+        // A stored response belongs to its engine's model.
+        let is_for_response = request.owner.is_some() || named_response(path, None).is_some();
+        let is_for_model = head.is_post() && head.body_bytes > 0 && !is_for_response;
+        request.implies_model = is_for_model && request.lacks_name();
         wait_until_awake(pipeline, &request, arrived).await;
         Ok(request)
+    }
+
+    /// Returns true if the request has no `model`, or only SGLang's placeholder for none.
+    fn lacks_name(&self) -> bool {
+        let name = self.requested_name.as_ref();
+        let is_unlisted = name.is_some_and(RequestedName::is_unlisted);
+        self.model
+            .as_deref()
+            .is_none_or(|name| name == SGLANG_DEFAULT_NAME && is_unlisted)
     }
 
     /// Returns true if the request names an adapter that engines load on demand.

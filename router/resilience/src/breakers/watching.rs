@@ -88,6 +88,11 @@ impl Breakers {
         let rules = self.rules;
         let is_at_fault = match result {
             Probe::Failed | Probe::NotListening => true,
+            // Only a trial shows whether an ejected engine fails more than its probes.
+            Probe::Erred => self
+                .engines
+                .get(&engine)
+                .is_some_and(|breaker| !breaker.is_open()),
             Probe::Refused => false,
             Probe::Served | Probe::Rejected | Probe::TimedOut => {
                 self.errors_show_fault(now, engine)
@@ -107,7 +112,10 @@ impl Breakers {
             if result == Probe::Refused {
                 breaker.run.clear();
             }
-            let is_answered = matches!(result, Probe::Served | Probe::Rejected | Probe::Refused);
+            let is_answered = matches!(
+                result,
+                Probe::Served | Probe::Rejected | Probe::Refused | Probe::Erred
+            );
             if is_at_fault {
                 breaker.eject(now, EjectionReason::Errors);
             } else if is_answered {
@@ -180,7 +188,10 @@ impl Breakers {
             breaker.is_in_service()
                 && !breaker.silence.is_silent(&self.rules)
                 && breaker.probing.may_begin(now)
-                && breaker.probing.last_result != Some(Probe::Rejected)
+                && !matches!(
+                    breaker.probing.last_result,
+                    Some(Probe::Rejected | Probe::Erred)
+                )
         });
         let best =
             idle.max_by_key(|(_, breaker)| (breaker.silence.probe.is_none(), breaker.worked_at));

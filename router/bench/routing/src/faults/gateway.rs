@@ -474,7 +474,8 @@ impl Balancer for Gateway {
                 Reply::Rejected => Probe::Rejected,
                 Reply::Refused => Probe::Refused,
                 Reply::NotConnected => Probe::NotListening,
-                Reply::Error | Reply::Broken => Probe::Failed,
+                Reply::Error => Probe::Erred,
+                Reply::Broken => Probe::Failed,
             };
             return self.end_probe(now, call.engine, result);
         };
