@@ -1,5 +1,5 @@
 # Rendered from the chart's defaults by .ci/check --write.
-# Set both images, then: kubectl apply -f deploy/manifests/kvindex.yaml
+# Set both images and pod_selector, then: kubectl apply -f deploy/manifests/kvindex.yaml
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -114,7 +114,8 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router,kvindex-secrets)"
+    # Required: the labels of your engines' pods, such as app=vllm. These pods get prompts.
+    pod_selector = ""
     source = "kubernetes"
     
     [server]

@@ -1,7 +1,7 @@
 """The objects that the Helm chart renders.
 
 Runs Helm, with Kubernetes' schemas. Checks the golden files, permissions, bad values and the guide's network policy,
-and that no secret is rendered.
+that no secret is rendered, and that no pod is discovered without the operator's selector.
 """
 
 import functools
@@ -16,12 +16,13 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from rig import ROOT, chart, pages, processes, tools
+from rig import KVINDEX, ROOT, chart, pages, processes, tools
 
 pytestmark = pytest.mark.needs(tools.HELM)
 each_example = pytest.mark.parametrize("example", chart.examples())
 
 GOLDEN = ROOT / "deploy/helm/golden"
+MANIFESTS = ROOT / "deploy/manifests/kvindex.yaml"
 # The oldest Kubernetes that the chart supports, and the newest one with available schemas.
 OLDEST = "1.33"
 NEWEST = "1.37"
@@ -96,17 +97,36 @@ def test_each_golden_file_has_a_values_file():
     assert {file.stem for file in GOLDEN.glob("*.yaml")} == set(chart.examples())
 
 
-def test_plain_manifests_are_the_defaults(assert_current):
+def test_plain_manifests_are_the_defaults_and_select_no_pod(assert_current):
     head = "# Rendered from the chart's defaults by .ci/check --write.\n"
-    head += "# Set both images, then: kubectl apply -f deploy/manifests/kvindex.yaml\n"
+    head += "# Set both images and pod_selector, then: kubectl apply -f deploy/manifests/kvindex.yaml\n"
     head += f"apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {chart.NAMESPACE}\n"
     helm_lines = (
         r"(?m)^( *(helm\.sh/chart|app\.kubernetes\.io/managed-by)|# Source):.*\n"
     )
-    assert_current(
-        ROOT / "deploy/manifests/kvindex.yaml",
-        head + re.sub(helm_lines, "", chart.rendered("default")),
+    before, after = re.sub(helm_lines, "", chart.rendered("default")).split(
+        '    pod_selector = "app=vllm"\n'
     )
+    selector = "    # Required: the labels of your engines' pods, such as app=vllm. These pods get prompts.\n"
+    selector += '    pod_selector = ""\n'
+    assert_current(MANIFESTS, head + before + selector + after)
+
+
+def test_node_of_the_plain_manifests_needs_a_selector(folder):
+    config = chart.objects(MANIFESTS.read_text())["ConfigMap", "kvindex"]
+    text = config["data"]["kvindex.toml"]
+
+    def load(text):
+        (folder / "kvindex.toml").write_text(text)
+        env = chart.node_variables("default")
+        env["KVINDEX_CONFIG"] = folder / "kvindex.toml"
+        return processes.run(KVINDEX, "config", "show", env=env, check=False)
+
+    refused = load(text)
+    assert refused.returncode != 0
+    assert "needs discovery.pod_selector" in refused.stderr
+    edited = text.replace('pod_selector = ""', 'pod_selector = "app=vllm"')
+    assert load(edited).returncode == 0
 
 
 @pytest.mark.parametrize(
@@ -128,13 +148,13 @@ def test_without_volumes_only_a_single_node_has_a_data_directory(is_cluster):
         "cluster": {"enabled": is_cluster},
         "replicaCount": 3 if is_cluster else 1,
     }
-    text = chart.template(values=values).stdout
+    text = chart.template(chart.SELECTOR, values=values).stdout
     assert ("data_dir =" in text) != is_cluster
     assert text.count("- name: data\n") == (0 if is_cluster else 2)
 
 
 def test_requires_an_image():
-    done = chart.template("--set", "image.repository=", check=False)
+    done = chart.template(chart.SELECTOR, "--set", "image.repository=", check=False)
     assert done.returncode != 0
     assert "image.repository is required" in done.stderr
 
@@ -209,19 +229,96 @@ def test_nodes_are_probed_on_their_metrics_port(example):
     ],
 )
 def test_nodes_get_four_times_their_cpu_request(values, cores):
-    rendered = chart.template(values=values).stdout
+    rendered = chart.template(chart.SELECTOR, values=values).stdout
     assert re.findall(r"max_cores = (.*)", rendered) == cores
 
 
+POOL = {"name": "qwen", "selector": {"app": "qwen", "tier": "a"}}
+EXISTING_POOL = {"enabled": True, "inferencePool": {"name": "qwen"}}
+# Each form of a release that creates no pool, and so has no selector but that of discovery.
+FORMS = {
+    "index": {},
+    "single-node": {"cluster": {"enabled": False}, "replicaCount": 1},
+    "router": {"router": {"enabled": True}},
+    "routers": {"router": {"enabled": True, "replicaCount": 2}},
+    "existing-pool": {"picker": EXISTING_POOL},
+    "router-and-existing-pool": {"router": {"enabled": True}, "picker": EXISTING_POOL},
+    "router-and-disabled-picker": {
+        "router": {"enabled": True},
+        "picker": {"inferencePool": POOL},
+    },
+    "static-workers": {
+        "router": {"enabled": True},
+        "staticWorkers": [{"worker_id": "a", "model": "m"}],
+    },
+}
+each_form = pytest.mark.parametrize("form", FORMS)
+
+
+def selectors(rendered):
+    """Returns the selectors in the nodes' configuration by their kind: `pod` or `service`."""
+    return dict(re.findall(r'(pod|service)_selector = "(.+)"', rendered))
+
+
+@each_form
 @pytest.mark.parametrize(
-    ("config", "selector"),
-    [({}, "app=qwen,tier=a"), ({"discovery": {"pod_selector": "own"}}, "own")],
+    "discovery",
+    [
+        {},
+        {"pod_selector": ""},
+        {"pod_selector": " ", "service_selector": ""},
+        {"namespace": "*"},
+        {"port": 5557},
+    ],
+    ids=json.dumps,
 )
-def test_release_with_a_pool_discovers_only_the_pools_pods(config, selector):
-    pool = {"name": "qwen", "selector": {"app": "qwen", "tier": "a"}}
-    values = {"picker": {"enabled": True, "inferencePool": pool}, "config": config}
-    rendered = chart.template(values=values).stdout
-    assert re.findall(r'pod_selector = "(.*)"', rendered) == [selector]
+def test_discovery_without_a_selector_is_refused(form, discovery):
+    values = FORMS[form] | {"config": {"discovery": discovery}}
+    done = chart.template(values=values, check=False)
+    assert done.returncode != 0
+    assert "config.discovery.pod_selector is required" in done.stderr
+
+
+@each_form
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        ("config.discovery.pod_selector=a=b", {"pod": "a=b"}),
+        ("config.discovery.service_selector=a=b", {"service": "a=b"}),
+        ("app.serviceDiscovery.labelSelector=a=b", {"pod": "a=b", "service": "a=b"}),
+        ("config.discovery.source=off", {}),
+    ],
+)
+def test_nodes_get_only_the_operators_selector(form, setting, expected):
+    rendered = chart.template(f"--set={setting}", values=FORMS[form]).stdout
+    assert selectors(rendered) == expected
+
+
+@pytest.mark.parametrize("has_router", [False, True])
+@pytest.mark.parametrize(
+    ("discovery", "expected"),
+    [
+        ({}, {"pod": "app=qwen,tier=a"}),
+        ({"pod_selector": ""}, {"pod": "app=qwen,tier=a"}),
+        ({"pod_selector": "own"}, {"pod": "own"}),
+        ({"service_selector": "own"}, {"service": "own"}),
+    ],
+)
+def test_release_with_a_pool_discovers_only_the_pools_pods(
+    has_router, discovery, expected
+):
+    values = {
+        "router": {"enabled": has_router},
+        "picker": {"enabled": True, "inferencePool": POOL},
+        "config": {"discovery": discovery},
+    }
+    assert selectors(chart.template(values=values).stdout) == expected
+
+
+@pytest.mark.parametrize("example", ["picker", "existing-pool"])
+def test_pickers_choose_only_among_the_pods_of_their_pool(example):
+    pod = objects(example)["Deployment", "kvindex-picker"]["spec"]["template"]["spec"]
+    assert f"--inference-pool={chart.NAMESPACE}/llama" in pod["containers"][0]["args"]
 
 
 def test_pickers_connect_to_every_ready_node():
@@ -297,7 +394,7 @@ def test_nodes_and_pickers_get_the_secrets_for_engines():
     assert secret_of(picker, flags["--engine-ca"]) == ("engines-ca", "ca.crt")
     assert flags["--engine-server-name"] == "vllm.models.svc"
 
-    text = chart.template(f"--set-json={key}").stdout
+    text = chart.template(chart.SELECTOR, f"--set-json={key}").stdout
     [path] = re.findall(r'engine_key_file = "(.*)"', text)
     node = found["StatefulSet", "kvindex"]["template"]["spec"]
     assert secret_of(node, path) == ("api-key", "key")
@@ -358,7 +455,7 @@ def test_routers_and_pickers_get_only_the_client_token():
     ],
 )
 def test_job_creates_the_secrets_that_the_values_do_not_name(values, generated):
-    found = chart.objects(chart.template("--set", values).stdout)
+    found = chart.objects(chart.template(chart.SELECTOR, "--set", values).stdout)
     created = dict(re.findall(r"--(\w+)-secret=([\w-]+)", str(found.get(("Job", JOB)))))
     assert list(created) == generated
     if not generated:
@@ -371,7 +468,9 @@ def test_job_creates_the_secrets_that_the_values_do_not_name(values, generated):
 
 
 def test_generated_secrets_do_not_change_the_file_that_old_pods_read():
-    opened = chart.template("--set", "access.tokens=false,tls.peer.enabled=false")
+    opened = chart.template(
+        chart.SELECTOR, "--set", "access.tokens=false,tls.peer.enabled=false"
+    )
     config = chart.objects(opened.stdout)["ConfigMap", "kvindex"]
     assert config == objects("default")["ConfigMap", "kvindex"]
 
@@ -383,7 +482,8 @@ def test_reused_values_of_an_older_chart_are_closed(folder):
     del values["access"]["tokens"], values["tls"]["peer"]["enabled"]
     del values["secretsJob"]
     (older / "values.yaml").write_text(yaml.safe_dump(values))
-    assert chart.template(folder=older).stdout == chart.rendered("default")
+    rendered = chart.template(chart.SELECTOR, folder=older).stdout
+    assert rendered == chart.rendered("default")
 
 
 def test_job_runs_where_the_nodes_run_but_is_not_taken_for_one():
@@ -393,7 +493,7 @@ def test_job_runs_where_the_nodes_run_but_is_not_taken_for_one():
         "tolerations": [{"operator": "Exists"}],
     }
     values = settings | {"podLabels": {"sidecar.istio.io/inject": "true"}}
-    found = chart.objects(chart.template(values=values).stdout)
+    found = chart.objects(chart.template(chart.SELECTOR, values=values).stdout)
     pod = found["Job", JOB]["spec"]["template"]
     assert settings.items() <= pod["spec"].items()
     labels = pod["metadata"]["labels"]
@@ -411,8 +511,6 @@ def test_job_runs_where_the_nodes_run_but_is_not_taken_for_one():
         if selects_the_pod(spec or {})
     ]
     assert selecting == [("NetworkPolicy", JOB)]
-    [excluded] = re.findall(r"name notin \((.*)\)", chart.node_config("default"))
-    assert labels["app.kubernetes.io/name"] in excluded.split(",")
 
 
 def test_the_guides_policy_admits_only_nodes_to_the_event_ports_of_the_guides():
@@ -498,9 +596,7 @@ def test_network_policies_allow_exactly_the_connections_of_a_picker():
 
 
 def test_pickers_reach_the_engines_of_an_existing_pool_on_any_port():
-    policy = with_picker("picker.inferencePool.selector=null")[
-        "NetworkPolicy", "kvindex-picker"
-    ]
+    policy = objects("existing-pool")["NetworkPolicy", "kvindex-picker"]["spec"]
     assert peers_by_port(policy["egress"])[None] == [{"podSelector": {}}]
 
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from rig import ROOT, release, tools
-from rig.chart import CHART, HELM
+from rig.chart import CHART, HELM, SELECTOR
 from rig.kubernetes import PATIENCE, Kubernetes
 from rig.processes import until
 
@@ -44,6 +44,7 @@ def test_one_node_grows_to_three_and_five_voters(release_files):
         CHART / "examples/edge.yaml",
         "--set",
         "image.repository=kvindex",
+        SELECTOR,
     ]
     kubernetes.run_client(HELM, "install", "kvindex", CHART, *values, "--wait", timeout)
     in_pod("kvindex register survivor --model m")

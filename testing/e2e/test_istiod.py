@@ -372,7 +372,8 @@ def test_the_pickers_take_over_from_llm_d_and_its_chart_can_still_be_upgraded(
     site.shell(f"helm install {llm_d_release}", input=json.dumps(values))
     small = {"resources": {"requests": {"cpu": "100m", "memory": "256Mi"}}}
     site.shell(
-        f"helm install kvindex deploy/helm/kvindex -n {NAMESPACE} --set image.repository=kvindex -f -",
+        f"helm install kvindex deploy/helm/kvindex -n {NAMESPACE} --set image.repository=kvindex -f -"
+        " --set config.discovery.pod_selector=app=vllm-llama",
         input=json.dumps(small | {"picker": small | {"extraArgs": PATIENT}}),
     )
     site.wait_for_status(200)

@@ -271,6 +271,7 @@ def test_the_published_chart_knows_its_image_and_its_runbook(published):
         "--plain-http",
         "--kube-version=1.33.0",
         "--set=monitoring.prometheusRule.enabled=true",
+        chart.SELECTOR,
     ]
     rendered = processes.run(
         chart.HELM, "template", "kvindex", f"oci://{published}/charts/kvindex", *flags

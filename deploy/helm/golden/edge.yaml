@@ -75,7 +75,7 @@ data:
     # Written by the Helm chart from its values.
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router,kvindex-secrets)"
+    pod_selector = "app=vllm"
     source = "kubernetes"
     
     [server]

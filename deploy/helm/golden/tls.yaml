@@ -131,7 +131,7 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router,kvindex-secrets)"
+    pod_selector = "app=vllm"
     source = "kubernetes"
     
     [server]

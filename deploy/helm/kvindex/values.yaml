@@ -60,7 +60,10 @@ config:
   server:
     log_format: json
   discovery:
-    source: kubernetes      # without pod_selector: every pod of the namespace that runs an engine
+    source: kubernetes
+    # The selected pods get prompts, so there is no default. Required, unless service_selector is set, the chart creates
+    # the picker's pool, or the source is "off".
+    # pod_selector: app=vllm
 
 # Static workers, written as [[workers]]: engines outside the cluster, or all engines if config.discovery.source is "off".
 staticWorkers: []

@@ -1,8 +1,8 @@
-# A pod with vLLM's image, without labels or ports for kvindex.
+# A pod with vLLM's image, with the label that the guide selects, and without labels or ports for kvindex.
 kind: Pod
 metadata:
   name: engine
-  labels: {app: qwen}
+  labels: {app: vllm}
 spec:
   containers:
     - name: vllm

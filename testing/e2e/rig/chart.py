@@ -10,6 +10,8 @@ from rig import ROOT, processes, tools
 CHART = ROOT / "deploy/helm/kvindex"
 HELM = tools.HELM / "bin/helm"
 NAMESPACE = "ai-inference"
+# The chart has no default selector. This is the one of the guide.
+SELECTOR = "--set=config.discovery.pod_selector=app=vllm"
 
 
 def template(*arguments, values=None, version="1.33", check=True, folder=CHART):
@@ -51,8 +53,10 @@ def examples():
     files = {
         file.stem: ["--values", file] for file in sorted(CHART.glob("examples/*.yaml"))
     }
+    for name in "dual-stack", "edge", "tls":
+        files[name].append(SELECTOR)
     return {
-        "default": [],
+        "default": [SELECTOR],
         **files,
         "routers": [
             *files["router"],
@@ -63,6 +67,7 @@ def examples():
         "existing-pool": [
             "--set",
             "picker.enabled=true,picker.inferencePool.name=llama",
+            SELECTOR,
         ],
     }
 

@@ -1,5 +1,6 @@
 # Services require both IP families, IPv6 first. Engines with both addresses get requests by IPv6.
 # Their events come by IPv4, because `tcp://*:5557` binds only that family.
+# Add config.discovery.pod_selector, or another file that selects your engines.
 service:
   ipFamilyPolicy: RequireDualStack
   ipFamilies: [IPv6, IPv4]

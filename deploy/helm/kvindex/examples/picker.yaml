@@ -1,5 +1,5 @@
 # An index and an endpoint picker, with an InferencePool and a route from an existing gateway.
-# For an InferencePool that exists already, leave out `selector` and `gateways`.
+# For an InferencePool that exists already, leave out `selector` and `gateways`, and set config.discovery.pod_selector.
 picker:
   enabled: true
   inferencePool:

@@ -1,5 +1,6 @@
 # TLS on every port: cert-manager creates and renews the certificates; clients need a certificate, and a token of
 # your own access file.
+# Add config.discovery.pod_selector, or another file that selects your engines.
 tls:
   certManager:
     enabled: true

@@ -83,24 +83,32 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- toJson $config -}}
 {{- end -}}
 
+{{/* Not empty if the values have a selector for discovery. An empty text is none, as for the binary. */}}
+{{- define "kvindex.hasSelector" -}}
+{{- $config := include "kvindex.config" . | fromJson -}}
+{{- list (get $config "discovery.pod_selector") (get $config "discovery.service_selector") .Values.app.serviceDiscovery.labelSelector | join "" | trim -}}
+{{- end -}}
+
+{{/* The selector of the InferencePool that the release creates, as a=b,c=d; empty if it creates none. */}}
+{{- define "kvindex.poolSelector" -}}
+{{- if .Values.picker.enabled -}}
+  {{- $terms := list -}}
+  {{- range $label, $value := .Values.picker.inferencePool.selector -}}
+    {{- $terms = append $terms (printf "%s=%v" $label $value) -}}
+  {{- end -}}
+  {{- join "," $terms -}}
+{{- end -}}
+{{- end -}}
+
 {{/* All keys of the file with their values, as JSON. */}}
 {{- define "kvindex.keys" -}}
 {{- $config := include "kvindex.config" . | fromJson -}}
 {{- if kindIs "bool" (get $config "discovery.source") -}}
   {{- $config = merge (dict "discovery.source" "off") $config -}}
 {{- end -}}
-{{- $selects := or (hasKey $config "discovery.pod_selector") (hasKey $config "discovery.service_selector") .Values.app.serviceDiscovery.labelSelector -}}
-{{- if and (include "kvindex.discovers" .) (not $selects) .Values.picker.enabled .Values.picker.inferencePool.selector -}}
+{{- if and (include "kvindex.discovers" .) (not (include "kvindex.hasSelector" .)) -}}
   {{- /* Only the pool's pods. The engines of another pool belong to another release. */ -}}
-  {{- $terms := list -}}
-  {{- range $label, $value := .Values.picker.inferencePool.selector -}}
-    {{- $terms = append $terms (printf "%s=%v" $label $value) -}}
-  {{- end -}}
-  {{- $_ := set $config "discovery.pod_selector" (join "," $terms) -}}
-{{- else if and (include "kvindex.discovers" .) (not $selects) -}}
-  {{- if regexMatch "^[0-9]+$" (get $config "discovery.port" | toString) }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
-  {{- /* All other pods. Only those that run an engine become workers. */ -}}
-  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker,%[1]s-router,%[1]s-secrets)" (include "kvindex.name" .))) $config -}}
+  {{- $_ := set $config "discovery.pod_selector" (include "kvindex.poolSelector" .) -}}
 {{- end -}}
 {{- if not (or (include "kvindex.isNodeInside" .) (hasKey $config "server.max_cores")) -}}
   {{- with include "kvindex.maxCores" . }}{{ $_ := set $config "server.max_cores" (int .) }}{{ end -}}
@@ -224,5 +232,13 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- end -}}
 {{- if and $v.service.alias.enabled (eq $v.service.alias.name (include "kvindex.serviceName" .)) -}}
   {{- fail (printf "service.alias.name = %s is the Service's own name: give one of them another, or set service.port to the alias's port and service.alias.enabled to false" $v.service.alias.name) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Rejects discovery without a selector, also in a release without routers and pickers: nodes send prompts to their
+workers to have them tokenized, and the nodes' callers route to those workers. */}}
+{{- define "kvindex.checkSelector" -}}
+{{- if and (include "kvindex.discovers" .) (not (include "kvindex.hasSelector" .)) (not (include "kvindex.poolSelector" .)) -}}
+  {{- fail "config.discovery.pod_selector is required, because the pods that discovery finds get prompts: add the labels of your engines' pods, such as --set config.discovery.pod_selector=app=vllm. Or set config.discovery.service_selector, or config.discovery.source=off if you list the engines yourself" -}}
 {{- end -}}
 {{- end -}}

@@ -1,5 +1,6 @@
 {{- include "kvindex.checkValues" . -}}
 {{- include "kvindex.checkSecrets" . -}}
+{{- include "kvindex.checkSelector" . -}}
 {{- include "kvindex.checkPeerTls" . -}}
 apiVersion: v1
 kind: ConfigMap

@@ -1,4 +1,0 @@
-# refused with: needs config.discovery.pod_selector
-config:
-  discovery:
-    port: 5557
