@@ -1,9 +1,10 @@
-"""Upgrades from the released chart, which has neither tokens nor TLS, and the generated Secrets, on real Kubernetes.
+"""Upgrades from the released chart, and the generated Secrets, on real Kubernetes.
 
 The tests share one cluster. Each has the guide's namespace to itself.
 
 Checks with Helm and a build of the released commit:
-- Both ways to upgrade, and a rollback, lose no block and fail no request.
+- A rolling upgrade, a rollback, and the switch to TLS between the nodes lose no block and fail no request.
+- A release without a selector is not upgraded until it gets one.
 - A pod without a token gets no match, and cannot join.
 - The generated Secrets last.
 - The plain manifests work, and so does an own account for the Job.
@@ -22,7 +23,7 @@ from rig import ROOT, builds, chart, pages, processes, release, tools, web
 from rig.background import repeating
 from rig.chart import CHART, HELM, NAMESPACE
 from rig.kubernetes import PATIENCE, Kubernetes, has_condition
-from rig.processes import ports, until
+from rig.processes import until
 
 pytestmark = pytest.mark.needs(
     tools.KUBERNETES, tools.SHELL, tools.RELEASED, *release.TOOLS
@@ -40,8 +41,9 @@ VALUES = {
     "image": {"repository": "kvindex"},
     "resources": SMALL,
     "router": {"enabled": True, "replicaCount": 2, "resources": SMALL},
-    "config": {"discovery": {"pod_selector": "app=vllm-llama"}},
 }
+SELECTOR = "--set=config.discovery.pod_selector=app=vllm-llama"
+WITHOUT_PEER_TLS = "--set=tls.peer.enabled=false"
 # The test pushes the blocks of this prompt, so no engine could replay them.
 PROMPT = list(range(64))
 
@@ -59,7 +61,7 @@ class Site:
         self.kubernetes = kubernetes = Kubernetes()
         kubernetes.add_node()
         # A volume serves only one claim in its life.
-        kubernetes.add_volumes(12)
+        kubernetes.add_volumes(15)
         (archive,) = release_files.glob(f"kvindex-*-image-{release.ARCH}.tar")
         kubernetes.import_image(archive)
         self.version = archive.name.removeprefix("kvindex-").partition("-image-")[0]
@@ -130,13 +132,13 @@ class Site:
         self.wait_for_images(NODES, [image] * 3)
         self.wait_for_images(ROUTERS, [image] * 2)
 
-    def install_released_chart(self):
+    def install_released_chart(self, *flags):
         """Installs an engine, three nodes and two routers, and pushes the blocks of `PROMPT`."""
         engines = (ROOT / "testing/e2e/manifests/engines.yaml").read_text()
         self.kubectl("apply", "-f-", input=engines.replace("IMAGE", self.image))
         self.helm(
             *("install", "kvindex", builds.released_source() / "deploy/helm/kvindex"),
-            *("--values=-", "--set=image.tag=released"),
+            *("--values=-", "--set=image.tag=released", *flags),
             input=json.dumps(VALUES),
         )
         self.wait_for_version(RELEASED_IMAGE)
@@ -149,18 +151,10 @@ class Site:
             "medium": "GPU",
         }
         batch = {"worker_id": "archive", "generation": 1, "seq": 0, "events": [stored]}
-        # These nodes accept changes only from inside their pods.
-        port = next(ports)
-        forwarding = processes.start(
-            "port-forward",
-            *(tools.KUBERNETES / "bin/kubectl", "--namespace", NAMESPACE),
-            *("port-forward", "kvindex-0", f"{port}:9590"),
-            env={"KUBECONFIG": self.kubernetes.kubeconfig, "HOME": processes.folder()},
-        )
-        processes.wait_for_log(forwarding, "Forwarding from")
-        web.call(f"127.0.0.1:{port}", "/v1/publish", batch)
-        processes.kill(forwarding)
-        self.wait_for_blocks({})
+        token = self.kubernetes.secret("kvindex-admin-token", NAMESPACE)["token"]
+        admin = {"authorization": f"Bearer {token.strip()}"}
+        web.call(self.node_addresses()[0], "/v1/publish", batch, headers=admin)
+        self.wait_for_blocks(self.client_headers())
 
     def wait_for_blocks(self, headers):
         query = {"prompt": {"model": "archived", "token_ids": PROMPT}}
@@ -296,16 +290,23 @@ def test_rolling_upgrade_with_a_rollback_after_the_first_node(site, record):
         patch = json.dumps({"spec": {"updateStrategy": strategy}})
         site.kubectl("patch", "statefulset/kvindex", "--patch", patch)
 
+    def upgrade():
+        flags = "--reset-then-reuse-values", f"--set=image.tag={site.version}"
+        site.helm("upgrade", "kvindex", CHART, *flags, SELECTOR)
+
+    # The released chart needs no selector.
     site.install_released_chart()
+    generated = site.secrets()
+    token = site.client_headers()
     with site.requests_flowing() as statuses:
         for flag in "--reuse-values", "--reset-then-reuse-values":
-            assert_names_both_ways(site.refused_upgrade(flag))
+            refusal = site.refused_upgrade(flag)
+            assert "config.discovery.pod_selector is required" in refusal
 
         replace_nodes_from(2)
-        site.upgrade_by_the_guide("tls.peer.enabled=false")
+        upgrade()
         site.wait_for_images(NODES, [RELEASED_IMAGE, RELEASED_IMAGE, site.image])
-        site.wait_for_blocks(site.client_headers())
-        generated = site.client_headers()
+        site.wait_for_blocks(token)
 
         # A node of the old version must be able to restart with the new ConfigMap.
         site.kubectl("delete", "pod/kvindex-0")
@@ -313,15 +314,24 @@ def test_rolling_upgrade_with_a_rollback_after_the_first_node(site, record):
 
         site.helm("rollback", "kvindex")
         site.wait_for_version(RELEASED_IMAGE)
-        site.wait_for_blocks({})
+        site.wait_for_blocks(token)
 
         replace_nodes_from(0)
-        notes = site.upgrade_by_the_guide("tls.peer.enabled=false")
+        upgrade()
         site.wait_for_version(site.image)
     record(f"{len(statuses)} requests succeeded")
-    site.wait_for_blocks(generated)
+    assert site.secrets() == generated
+    site.wait_for_blocks(token)
     site.wait_until_routers_use_the_index()
     assert_only_a_pod_with_the_token_gets_a_match(site)
+
+
+def test_upgrade_that_stays_without_tls_leaves_the_cluster_open(site):
+    site.install_released_chart(SELECTOR, WITHOUT_PEER_TLS)
+    with site.requests_flowing():
+        notes = site.upgrade_by_the_guide("tls.peer.enabled=false")
+        site.wait_for_version(site.image)
+    site.wait_for_blocks(site.client_headers())
 
     # The warning is true, and so the same pod's failure in the next test is due to TLS.
     assert "WARNING: tls.peer.enabled is false" in notes
@@ -330,11 +340,15 @@ def test_rolling_upgrade_with_a_rollback_after_the_first_node(site, record):
 
 
 def test_upgrade_that_stops_all_nodes_closes_the_cluster(site, record):
-    site.install_released_chart()
+    site.install_released_chart(SELECTOR, WITHOUT_PEER_TLS)
+    assert_names_both_ways(
+        site.refused_upgrade("--reuse-values", "--set=tls.peer.enabled=true")
+    )
+    until("the installation's Job is gone", lambda: not site.pods(JOB), PATIENCE)
 
     # A GitOps tool renders the chart without seeing the cluster, and runs its hooks first.
     job = chart.template(
-        "--show-only=templates/secrets.yaml", "--set=image.repository=kvindex"
+        "--show-only=templates/secrets.yaml", "--set=image.repository=kvindex", SELECTOR
     ).stdout
     site.kubectl("apply", "-f-", input=job)
     phase, log = site.outcome(JOB)
@@ -374,7 +388,9 @@ def test_upgrade_that_stops_all_nodes_closes_the_cluster(site, record):
     assert site.secrets() == generated
     site.helm("uninstall", "kvindex")
     until("all pods are gone", lambda: not site.pod_ids(), PATIENCE)
-    site.helm("install", "kvindex", CHART, "--values=-", input=json.dumps(VALUES))
+    site.helm(
+        "install", "kvindex", CHART, "--values=-", SELECTOR, input=json.dumps(VALUES)
+    )
     site.wait_for_version(site.image)
     assert site.secrets() == generated
     site.wait_for_blocks(site.client_headers())
@@ -387,6 +403,7 @@ def test_plain_manifests_apply_repeatedly_at_the_restricted_level(site):
     text = (ROOT / "deploy/manifests/kvindex.yaml").read_text()
     # The default requests do not fit on one small machine.
     text = text.replace('cpu: "1"', "cpu: 50m").replace("memory: 4Gi", "memory: 1Gi")
+    text = text.replace('pod_selector = ""', 'pod_selector = "app=vllm-llama"')
     manifests = text.replace("registry.example/", "")
     for _ in range(2):
         site.kubectl("apply", "-f-", input=manifests)
