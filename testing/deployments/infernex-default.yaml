@@ -7,7 +7,7 @@ source:
   path: charts/infernex/values.yaml
   how: rendered
 selector: openfuyao.com/pdRole
-trimmed: comments; unrelated env; further replicas; Redis
+trimmed: comments; unrelated env; further replicas; Redis; the init container that writes Mooncake's configuration
 pods:
 - name: mooncake-master-deployment-0
   labels:
@@ -89,6 +89,20 @@ pods:
     leaderworkerset.sigs.k8s.io/name: qwen3-8b-2p2d-01-decode
     leaderworkerset.sigs.k8s.io/group-index: '0'
     leaderworkerset.sigs.k8s.io/worker-index: '0'
+  initContainers:
+  - name: huggingface-download
+    image: cr.openfuyao.cn/openfuyao/huggingface-download:latest
+    command:
+    - hf
+    - download
+    - Qwen/Qwen3-8B
+    env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
+    volumeMounts:
+    - name: rootcache
+      mountPath: /root/.cache
+      readOnly: false
   containers:
   - name: decode-engine
     image: quay.io/ascend/vllm-ascend:v0.18.0
@@ -120,6 +134,8 @@ pods:
         --prefix-caching-hash-algo sha256_cbor \
         --enable-prompt-tokens-details
     env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
     - name: PYTHONHASHSEED
       value: '0'
     - name: POD_NAME
@@ -136,6 +152,58 @@ pods:
       value: '1'
     - name: LWS_WORKER_INDEX
       value: '0'
+    volumeMounts:
+    - name: mooncake-config
+      mountPath: /app
+      readOnly: true
+    - name: shm
+      mountPath: /dev/shm
+    - name: dcmi
+      mountPath: /usr/local/dcmi
+    - name: npusmi
+      mountPath: /usr/local/bin/npu-smi
+    - name: lib64
+      mountPath: /usr/local/Ascend/driver/lib64
+    - name: version
+      mountPath: /usr/local/Ascend/driver/version.info
+    - name: installinfo
+      mountPath: /etc/ascend_install.info
+    - name: hccnconf
+      mountPath: /etc/hccn.conf
+    - name: rootcache
+      mountPath: /root/.cache
+  volumes:
+  - name: mooncake-config
+    emptyDir: {}
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 24Gi
+  - name: dcmi
+    hostPath:
+      path: /usr/local/dcmi
+  - name: npusmi
+    hostPath:
+      path: /usr/local/bin/npu-smi
+      type: File
+  - name: lib64
+    hostPath:
+      path: /usr/local/Ascend/driver/lib64
+  - name: version
+    hostPath:
+      path: /usr/local/Ascend/driver/version.info
+      type: File
+  - name: installinfo
+    hostPath:
+      path: /etc/ascend_install.info
+      type: File
+  - name: hccnconf
+    hostPath:
+      path: /etc/hccn.conf
+      type: File
+  - name: rootcache
+    hostPath:
+      path: /home/llm_cache
   expected:
     engine: vllm
     role: decode
@@ -157,6 +225,20 @@ pods:
     leaderworkerset.sigs.k8s.io/name: qwen3-8b-2p2d-01-prefill
     leaderworkerset.sigs.k8s.io/group-index: '0'
     leaderworkerset.sigs.k8s.io/worker-index: '0'
+  initContainers:
+  - name: huggingface-download
+    image: cr.openfuyao.cn/openfuyao/huggingface-download:latest
+    command:
+    - hf
+    - download
+    - Qwen/Qwen3-8B
+    env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
+    volumeMounts:
+    - name: rootcache
+      mountPath: /root/.cache
+      readOnly: false
   containers:
   - name: prefill-engine
     image: quay.io/ascend/vllm-ascend:v0.18.0
@@ -191,6 +273,8 @@ pods:
         --prefix-caching-hash-algo sha256_cbor \
         --enable-prompt-tokens-details
     env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
     - name: PYTHONHASHSEED
       value: '0'
     - name: POD_NAME
@@ -207,6 +291,58 @@ pods:
       value: '1'
     - name: LWS_WORKER_INDEX
       value: '0'
+    volumeMounts:
+    - name: mooncake-config
+      mountPath: /app
+      readOnly: true
+    - name: shm
+      mountPath: /dev/shm
+    - name: dcmi
+      mountPath: /usr/local/dcmi
+    - name: npusmi
+      mountPath: /usr/local/bin/npu-smi
+    - name: lib64
+      mountPath: /usr/local/Ascend/driver/lib64
+    - name: version
+      mountPath: /usr/local/Ascend/driver/version.info
+    - name: installinfo
+      mountPath: /etc/ascend_install.info
+    - name: hccnconf
+      mountPath: /etc/hccn.conf
+    - name: rootcache
+      mountPath: /root/.cache
+  volumes:
+  - name: mooncake-config
+    emptyDir: {}
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 24Gi
+  - name: dcmi
+    hostPath:
+      path: /usr/local/dcmi
+  - name: npusmi
+    hostPath:
+      path: /usr/local/bin/npu-smi
+      type: File
+  - name: lib64
+    hostPath:
+      path: /usr/local/Ascend/driver/lib64
+  - name: version
+    hostPath:
+      path: /usr/local/Ascend/driver/version.info
+      type: File
+  - name: installinfo
+    hostPath:
+      path: /etc/ascend_install.info
+      type: File
+  - name: hccnconf
+    hostPath:
+      path: /etc/hccn.conf
+      type: File
+  - name: rootcache
+    hostPath:
+      path: /home/llm_cache
   expected:
     engine: vllm
     role: prefill

@@ -7,7 +7,7 @@ source:
   path: examples/Minimax-m2.7-vLLM-pd-random.yaml
   how: rendered
 selector: openfuyao.com/pdRole
-trimmed: comments; unrelated env; further replicas; Redis
+trimmed: comments; unrelated env; further replicas; Redis; the init container that writes Mooncake's configuration
 pods:
 - name: mooncake-master-deployment-0
   labels:
@@ -136,6 +136,8 @@ pods:
         --addtional-config '{"enable_flashcomm1": true, "multistream_overlap_shared_expert": true, "fuse_qknorm_rope": false, "fuse_muls_add": true}' \
         --compilation-config '{"cudagraph_mode": "FULL_DECODE_ONLY"}'
     env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
     - name: PYTHONHASHSEED
       value: '0'
     - name: POD_NAME
@@ -152,6 +154,58 @@ pods:
       value: '2'
     - name: LWS_WORKER_INDEX
       value: '0'
+    volumeMounts:
+    - name: mooncake-config
+      mountPath: /app
+      readOnly: true
+    - name: shm
+      mountPath: /dev/shm
+    - name: dcmi
+      mountPath: /usr/local/dcmi
+    - name: npusmi
+      mountPath: /usr/local/bin/npu-smi
+    - name: lib64
+      mountPath: /usr/local/Ascend/driver/lib64
+    - name: version
+      mountPath: /usr/local/Ascend/driver/version.info
+    - name: installinfo
+      mountPath: /etc/ascend_install.info
+    - name: hccnconf
+      mountPath: /etc/hccn.conf
+    - name: rootcache
+      mountPath: /root/.cache
+  volumes:
+  - name: mooncake-config
+    emptyDir: {}
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 24Gi
+  - name: dcmi
+    hostPath:
+      path: /usr/local/dcmi
+  - name: npusmi
+    hostPath:
+      path: /usr/local/bin/npu-smi
+      type: File
+  - name: lib64
+    hostPath:
+      path: /usr/local/Ascend/driver/lib64
+  - name: version
+    hostPath:
+      path: /usr/local/Ascend/driver/version.info
+      type: File
+  - name: installinfo
+    hostPath:
+      path: /etc/ascend_install.info
+      type: File
+  - name: hccnconf
+    hostPath:
+      path: /etc/hccn.conf
+      type: File
+  - name: rootcache
+    hostPath:
+      path: /home/llm_cache
   expected:
     engine: vllm
     role: decode
@@ -220,6 +274,8 @@ pods:
         --addtional-config '{"enable_flashcomm1": true, "multistream_overlap_shared_expert": true, "fuse_qknorm_rope": false, "fuse_muls_add": true}' \
         --compilation-config '{"cudagraph_mode": "FULL_DECODE_ONLY"}'
     env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
     - name: PYTHONHASHSEED
       value: '0'
     - name: POD_NAME
@@ -236,6 +292,58 @@ pods:
       value: '2'
     - name: LWS_WORKER_INDEX
       value: '1'
+    volumeMounts:
+    - name: mooncake-config
+      mountPath: /app
+      readOnly: true
+    - name: shm
+      mountPath: /dev/shm
+    - name: dcmi
+      mountPath: /usr/local/dcmi
+    - name: npusmi
+      mountPath: /usr/local/bin/npu-smi
+    - name: lib64
+      mountPath: /usr/local/Ascend/driver/lib64
+    - name: version
+      mountPath: /usr/local/Ascend/driver/version.info
+    - name: installinfo
+      mountPath: /etc/ascend_install.info
+    - name: hccnconf
+      mountPath: /etc/hccn.conf
+    - name: rootcache
+      mountPath: /root/.cache
+  volumes:
+  - name: mooncake-config
+    emptyDir: {}
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 24Gi
+  - name: dcmi
+    hostPath:
+      path: /usr/local/dcmi
+  - name: npusmi
+    hostPath:
+      path: /usr/local/bin/npu-smi
+      type: File
+  - name: lib64
+    hostPath:
+      path: /usr/local/Ascend/driver/lib64
+  - name: version
+    hostPath:
+      path: /usr/local/Ascend/driver/version.info
+      type: File
+  - name: installinfo
+    hostPath:
+      path: /etc/ascend_install.info
+      type: File
+  - name: hccnconf
+    hostPath:
+      path: /etc/hccn.conf
+      type: File
+  - name: rootcache
+    hostPath:
+      path: /home/llm_cache
   expected:
     engine: vllm
     role: decode
@@ -306,6 +414,8 @@ pods:
         --max-num-seqs 16 \
         --addtional-config '{"enable_flashcomm1": true, "multistream_overlap_shared_expert": true, "fuse_qknorm_rope": false, "fuse_muls_add": true}'
     env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
     - name: PYTHONHASHSEED
       value: '0'
     - name: POD_NAME
@@ -322,6 +432,58 @@ pods:
       value: '2'
     - name: LWS_WORKER_INDEX
       value: '0'
+    volumeMounts:
+    - name: mooncake-config
+      mountPath: /app
+      readOnly: true
+    - name: shm
+      mountPath: /dev/shm
+    - name: dcmi
+      mountPath: /usr/local/dcmi
+    - name: npusmi
+      mountPath: /usr/local/bin/npu-smi
+    - name: lib64
+      mountPath: /usr/local/Ascend/driver/lib64
+    - name: version
+      mountPath: /usr/local/Ascend/driver/version.info
+    - name: installinfo
+      mountPath: /etc/ascend_install.info
+    - name: hccnconf
+      mountPath: /etc/hccn.conf
+    - name: rootcache
+      mountPath: /root/.cache
+  volumes:
+  - name: mooncake-config
+    emptyDir: {}
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 24Gi
+  - name: dcmi
+    hostPath:
+      path: /usr/local/dcmi
+  - name: npusmi
+    hostPath:
+      path: /usr/local/bin/npu-smi
+      type: File
+  - name: lib64
+    hostPath:
+      path: /usr/local/Ascend/driver/lib64
+  - name: version
+    hostPath:
+      path: /usr/local/Ascend/driver/version.info
+      type: File
+  - name: installinfo
+    hostPath:
+      path: /etc/ascend_install.info
+      type: File
+  - name: hccnconf
+    hostPath:
+      path: /etc/hccn.conf
+      type: File
+  - name: rootcache
+    hostPath:
+      path: /home/llm_cache
   expected:
     engine: vllm
     role: prefill
@@ -393,6 +555,8 @@ pods:
         --max-num-seqs 16 \
         --addtional-config '{"enable_flashcomm1": true, "multistream_overlap_shared_expert": true, "fuse_qknorm_rope": false, "fuse_muls_add": true}'
     env:
+    - name: HF_HUB_OFFLINE
+      value: '0'
     - name: PYTHONHASHSEED
       value: '0'
     - name: POD_NAME
@@ -409,6 +573,58 @@ pods:
       value: '2'
     - name: LWS_WORKER_INDEX
       value: '1'
+    volumeMounts:
+    - name: mooncake-config
+      mountPath: /app
+      readOnly: true
+    - name: shm
+      mountPath: /dev/shm
+    - name: dcmi
+      mountPath: /usr/local/dcmi
+    - name: npusmi
+      mountPath: /usr/local/bin/npu-smi
+    - name: lib64
+      mountPath: /usr/local/Ascend/driver/lib64
+    - name: version
+      mountPath: /usr/local/Ascend/driver/version.info
+    - name: installinfo
+      mountPath: /etc/ascend_install.info
+    - name: hccnconf
+      mountPath: /etc/hccn.conf
+    - name: rootcache
+      mountPath: /root/.cache
+  volumes:
+  - name: mooncake-config
+    emptyDir: {}
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 24Gi
+  - name: dcmi
+    hostPath:
+      path: /usr/local/dcmi
+  - name: npusmi
+    hostPath:
+      path: /usr/local/bin/npu-smi
+      type: File
+  - name: lib64
+    hostPath:
+      path: /usr/local/Ascend/driver/lib64
+  - name: version
+    hostPath:
+      path: /usr/local/Ascend/driver/version.info
+      type: File
+  - name: installinfo
+    hostPath:
+      path: /etc/ascend_install.info
+      type: File
+  - name: hccnconf
+    hostPath:
+      path: /etc/hccn.conf
+      type: File
+  - name: rootcache
+    hostPath:
+      path: /home/llm_cache
   expected:
     engine: vllm
     role: prefill

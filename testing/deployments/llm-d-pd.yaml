@@ -60,6 +60,26 @@ pods:
       name: modelserver
     - containerPort: 5600
       name: nixl
+    volumeMounts:
+    - name: shm
+      mountPath: /dev/shm
+    - name: torch-compile-cache
+      mountPath: /.cache
+    - name: vllm-config
+      mountPath: /.config
+    - name: triton-cache
+      mountPath: /.triton
+  volumes:
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 20Gi
+  - name: torch-compile-cache
+    emptyDir: {}
+  - name: vllm-config
+    emptyDir: {}
+  - name: triton-cache
+    emptyDir: {}
   expected:
     engine: vllm
     role: prefill
@@ -136,6 +156,26 @@ pods:
       name: modelserver
     - containerPort: 5600
       name: nixl
+    volumeMounts:
+    - name: shm
+      mountPath: /dev/shm
+    - name: torch-compile-cache
+      mountPath: /.cache
+    - name: vllm-config
+      mountPath: /.config
+    - name: triton-cache
+      mountPath: /.triton
+  volumes:
+  - name: shm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 20Gi
+  - name: torch-compile-cache
+    emptyDir: {}
+  - name: vllm-config
+    emptyDir: {}
+  - name: triton-cache
+    emptyDir: {}
   expected:
     engine: vllm
     role: decode

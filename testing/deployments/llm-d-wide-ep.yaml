@@ -58,6 +58,8 @@ pods:
         --moe-backend deep_gemm \
         --all2all-backend deepep_high_throughput
     env:
+    - name: HF_HUB_CACHE
+      value: /var/cache/huggingface
     - name: LWS_LEADER_ADDRESS
       value: wide-ep-lws-nvidia-gpu-vllm-0-abcde-prefill-0.wide-ep-lws-nvidia-gpu-vllm-0-abcde-prefill.default
     - name: LWS_GROUP_SIZE
@@ -105,6 +107,22 @@ pods:
       name: rank7
     - containerPort: 8008
       name: supervisor
+    volumeMounts:
+    - name: dshm
+      mountPath: /dev/shm
+    - name: hf-cache
+      mountPath: /var/cache/huggingface
+    - name: jit-cache
+      mountPath: /var/cache/vllm
+  volumes:
+  - name: dshm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 2Gi
+  - name: hf-cache
+    emptyDir: {}
+  - name: jit-cache
+    emptyDir: {}
   expected:
     engine: vllm
     role: prefill
@@ -168,6 +186,8 @@ pods:
         --moe-backend deep_gemm \
         --all2all-backend deepep_high_throughput
     env:
+    - name: HF_HUB_CACHE
+      value: /var/cache/huggingface
     - name: LWS_LEADER_ADDRESS
       value: wide-ep-lws-nvidia-gpu-vllm-0-abcde-prefill-0.wide-ep-lws-nvidia-gpu-vllm-0-abcde-prefill.default
     - name: LWS_GROUP_SIZE
@@ -215,6 +235,22 @@ pods:
       name: rank7
     - containerPort: 8008
       name: supervisor
+    volumeMounts:
+    - name: dshm
+      mountPath: /dev/shm
+    - name: hf-cache
+      mountPath: /var/cache/huggingface
+    - name: jit-cache
+      mountPath: /var/cache/vllm
+  volumes:
+  - name: dshm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 2Gi
+  - name: hf-cache
+    emptyDir: {}
+  - name: jit-cache
+    emptyDir: {}
   expected:
     engine: vllm
     role: prefill
@@ -316,6 +352,8 @@ pods:
         --all2all-backend deepep_low_latency \
         --moe-backend deep_gemm
     env:
+    - name: HF_HUB_CACHE
+      value: /var/cache/huggingface
     - name: LWS_LEADER_ADDRESS
       value: wide-ep-lws-nvidia-gpu-vllm-0-abcde-decode-0.wide-ep-lws-nvidia-gpu-vllm-0-abcde-decode.default
     - name: LWS_GROUP_SIZE
@@ -363,6 +401,22 @@ pods:
       name: vllm-rank7
     - containerPort: 8208
       name: supervisor
+    volumeMounts:
+    - name: dshm
+      mountPath: /dev/shm
+    - name: hf-cache
+      mountPath: /var/cache/huggingface
+    - name: jit-cache
+      mountPath: /var/cache/vllm
+  volumes:
+  - name: dshm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 2Gi
+  - name: hf-cache
+    emptyDir: {}
+  - name: jit-cache
+    emptyDir: {}
   expected:
     engine: vllm
     role: decode
@@ -464,6 +518,8 @@ pods:
         --all2all-backend deepep_low_latency \
         --moe-backend deep_gemm
     env:
+    - name: HF_HUB_CACHE
+      value: /var/cache/huggingface
     - name: LWS_LEADER_ADDRESS
       value: wide-ep-lws-nvidia-gpu-vllm-0-abcde-decode-0.wide-ep-lws-nvidia-gpu-vllm-0-abcde-decode.default
     - name: LWS_GROUP_SIZE
@@ -511,6 +567,22 @@ pods:
       name: vllm-rank7
     - containerPort: 8208
       name: supervisor
+    volumeMounts:
+    - name: dshm
+      mountPath: /dev/shm
+    - name: hf-cache
+      mountPath: /var/cache/huggingface
+    - name: jit-cache
+      mountPath: /var/cache/vllm
+  volumes:
+  - name: dshm
+    emptyDir:
+      medium: Memory
+      sizeLimit: 2Gi
+  - name: hf-cache
+    emptyDir: {}
+  - name: jit-cache
+    emptyDir: {}
   expected:
     engine: vllm
     role: decode

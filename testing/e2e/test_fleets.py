@@ -208,7 +208,10 @@ class Infernex:
                 {
                     "kind": "Pod",
                     "metadata": {"name": written["name"], "labels": written["labels"]},
-                    "spec": {"containers": written["containers"]},
+                    "spec": {
+                        key: written.get(key, [])
+                        for key in ("initContainers", "containers", "volumes")
+                    },
                     "status": {"podIP": server.host, "conditions": ready},
                 }
             )

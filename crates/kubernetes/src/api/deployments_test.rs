@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use kvindex_core::EngineKind;
 use kvindex_core::command::GapPolicy;
+use kvindex_engines::workers::{KvProperty, PairProfile};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -30,6 +31,8 @@ struct WrittenPod {
     containers: Vec<Value>,
     #[serde(default)]
     init_containers: Vec<Value>,
+    #[serde(default)]
+    volumes: Vec<Value>,
     expected: ExpectedPod,
 }
 
@@ -77,7 +80,11 @@ impl Deployment {
         };
         json!({
             "metadata": {"namespace": "default", "name": pod.name, "uid": pod.name, "labels": pod.labels},
-            "spec": {"containers": pod.containers, "initContainers": pod.init_containers},
+            "spec": {
+                "containers": pod.containers,
+                "initContainers": pod.init_containers,
+                "volumes": pod.volumes,
+            },
             "status": {
                 "phase": "Running",
                 "podIP": self.pod_ip(&pod.name),
@@ -202,6 +209,40 @@ fn every_rank_of_a_real_deployment_is_found_once_and_nothing_else_is() {
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n\n"));
+}
+
+#[test]
+fn the_roles_of_a_real_deployment_pair_without_a_label() {
+    for (name, deployment) in deployments() {
+        let found = deployment.discover(&deployment.selector);
+        let profiles = |role: &str| -> Vec<PairProfile> {
+            let workers = found.engines.values().map(|engine| &engine.definition);
+            workers
+                .filter(|worker| worker.spec.role.as_deref() == Some(role))
+                .map(PairProfile::from_worker)
+                .collect()
+        };
+        for prefill in profiles("prefill") {
+            for decode in profiles("decode") {
+                assert_eq!(prefill.conflict(&decode), None, "{name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_volume_with_infernexs_model_is_the_origin_of_its_files() {
+    let deployments = deployments();
+    let deployment = &deployments["infernex-pd-data-parallel.yaml"];
+    let found = deployment.discover(&deployment.selector);
+    let origins: BTreeSet<_> = found
+        .engines
+        .values()
+        .map(|engine| engine.definition.transfer.property(KvProperty::ModelFiles))
+        .collect();
+    assert_eq!(origins.len(), 1, "{origins:?}");
+    let origin = origins.first().unwrap().unwrap();
+    assert!(origin.starts_with("volume rootcache "), "{origin}");
 }
 
 #[test]
