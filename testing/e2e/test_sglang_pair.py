@@ -94,16 +94,20 @@ def test_the_pair_answers_like_one_engine(pair, case):
     assert generated(body) == generated(pair.alone.call(path, request))
 
 
-def test_equal_weights_on_separate_volumes_form_a_pair(pair):
-    pods = [
-        engine_pod(pair.prefill, "prefill", "one"),
-        engine_pod(pair.decode, "decode", "other"),
-    ]
-    fleet = DiscoveredFleet(pods)
-    assert "their weights may differ" in fleet.problems(pair.decode)
+def test_equal_weights_on_separate_volumes_form_a_pair_only_with_labels(pair):
+    def start_fleet(label):
+        return DiscoveredFleet(
+            [
+                engine_pod(pair.prefill, "prefill", "one", label),
+                engine_pod(pair.decode, "decode", "other", label),
+            ]
+        )
+
     path, _, generated = CASES["chat"]
     request = chat(16)
-    response = web.send(fleet.router.address, path, request)
+    refused = web.send(start_fleet(None).router.address, path, request)
+    assert refused.status == 503 and b"kvindex.io/weights" in refused.read()
+    response = web.send(start_fleet("v1").router.address, path, request)
     body = json.load(response)
     assert response.status == 200, body
     plan = f"prefill {pair.prefill.address}, decode {pair.decode.address}"

@@ -431,14 +431,78 @@ def test_a_rollout_pairs_no_engines_of_two_revisions(peers):
         assert alone(new, body) != alone(old["decode"], body)
 
 
-def test_equal_weights_on_separate_volumes_form_a_pair(peers):
-    prefill, decode, _ = peers
-    pods = [
-        engine_pod(prefill, "prefill", "one"),
-        engine_pod(decode, "decode", "other"),
+class ProductionVllm(Vllm):
+    """Runs without the development mode, so it does not report its revision."""
+
+    def launch(self, *arguments, env):
+        super().launch(*arguments, env=env | {"VLLM_SERVER_DEV_MODE": 0})
+
+
+@pytest.fixture(scope="module")
+def rollout_engines():
+    """An old and a new engine of each role."""
+    sizes = "--max-model-len", 16_384, "--num-gpu-blocks-override", 8192
+    env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1}
+    engines = {
+        (age, role): ProductionVllm(
+            *sizes, "--revision", revision, connector=Nixl(kv_role), env=env
+        )
+        for age, revision in [("old", COMMIT), ("new", RETRAINED)]
+        for role, kv_role in [("prefill", "kv_producer"), ("decode", "kv_consumer")]
+    }
+    return {key: engine.wait_until_ready() for key, engine in engines.items()}
+
+
+def hidden_revision_pod(engine, role, claim):
+    """Returns a pod whose weights show only in its volume. The engine's revision stands for the files there."""
+    pod = engine_pod(engine, role, claim)
+    command = pod["spec"]["containers"][0]["command"]
+    at = command.index("--revision")
+    del command[at : at + 2]
+    return pod
+
+
+@pytest.mark.parametrize("order", [("prefill", "decode"), ("decode", "prefill")])
+def test_a_rollout_of_other_files_gives_no_wrong_answer_and_fails_no_request(
+    rollout_engines, order
+):
+    first, second = order
+    steps = [
+        [("old", first), ("old", second), ("new", first)],
+        [("new", first), ("old", second)],
+        [("new", first), ("old", second), ("new", second)],
+        [("new", first), ("new", second)],
     ]
-    fleet = DiscoveredFleet(pods)
-    assert "their weights may differ" in fleet.problems(decode)
+    for step in steps:
+        fleet = DiscoveredFleet(
+            [hidden_revision_pod(rollout_engines[key], key[1], key[0]) for key in step]
+        )
+        decoders = [rollout_engines[key] for key in step if key[1] == "decode"]
+        plans = []
+        for _ in range(3):
+            body = question(new_text(PREFIX_WORDS))
+            answer = ask(fleet.router, body)
+            assert answer.text in [alone(engine, body) for engine in decoders], step
+            plans += answer.steps
+        has_pair = step != steps[1]
+        assert ("prefill" in plans) == has_pair, step
+
+
+def test_equal_weights_on_separate_volumes_form_a_pair_only_with_labels(peers):
+    prefill, decode, _ = peers
+
+    def start_fleet(label):
+        return DiscoveredFleet(
+            [
+                engine_pod(prefill, "prefill", "one", label),
+                engine_pod(decode, "decode", "other", label),
+            ]
+        )
+
+    fleet = start_fleet(None)
+    assert "different volumes" in fleet.problems(decode)
+    assert ask(fleet.router, question(new_text(PREFIX_WORDS))).steps == []
+    fleet = start_fleet("v1")
     body = question(new_text(PREFIX_WORDS))
     received_before = decode.received_tokens()
     answer = ask(fleet.router, body)

@@ -292,7 +292,7 @@ impl WorkerPoll<'_> {
     fn metrics_problem(&self) -> Option<EngineProblem> {
         scrape_targets(&self.worker).find_map(|target| {
             let scrape = self.poller.node.scrapes().get(&target)?;
-            problems::scrape_problem(&scrape.outcome)
+            problems::scrape_problem(&scrape.outcome, &self.report)
         })
     }
 

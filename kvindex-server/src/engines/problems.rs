@@ -3,10 +3,10 @@
 use kvindex_core::engine::parse_version;
 use kvindex_core::internal::EngineRole;
 use kvindex_engines::{
-    EngineDescription, EngineFlag, EventAdvice, EventSource, FlagState, ReportGap,
+    EngineDescription, EngineFlag, EngineMetrics, EventAdvice, EventSource, FlagState, ReportGap,
 };
 
-use crate::node::{EngineProblem, ScrapeOutcome};
+use crate::node::{EngineProblem, EngineReport, ScrapeOutcome};
 use kvindex_engines::UnusableEvents;
 use kvindex_engines::workers::{EngineField, PairFault, WorkerDefinition};
 
@@ -45,11 +45,24 @@ pub(super) fn find(
     problems
 }
 
-/// Returns the problem for a scrape that was refused or exceeded a limit. An engine that does not
-/// respond at all is already reported as another problem.
-pub(super) fn scrape_problem(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
+/// Returns the problem for a scrape that has not given the metrics of an engine that lists its
+/// models. An engine whose metrics are switched off is reported as missing a flag.
+pub(super) fn scrape_problem(
+    outcome: &ScrapeOutcome,
+    report: &EngineReport,
+) -> Option<EngineProblem> {
+    let description = report.description.as_deref();
+    let claims_metrics = description.is_some_and(|engine| engine.has_metrics == Some(true));
     let (cause, remedy) = match outcome {
-        ScrapeOutcome::Read(_) | ScrapeOutcome::NoResponse => return None,
+        ScrapeOutcome::Read(metrics) if claims_metrics && *metrics == EngineMetrics::default() => (
+            "the engine has metrics, but the scrape found none".to_owned(),
+            "let the nodes read the engine's own /metrics, also through a proxy in front of it",
+        ),
+        ScrapeOutcome::NoResponse => (
+            format!("its port {} does not answer", report.metrics_port()?),
+            "let the nodes reach the port of --metrics-server-port; in the chart, add it to networkPolicy.enginePorts",
+        ),
+        ScrapeOutcome::Read(_) => return None,
         ScrapeOutcome::Refused(status) => (
             format!("the response has status {status}"),
             "let the nodes read /metrics; until then, each picker and router reads it",

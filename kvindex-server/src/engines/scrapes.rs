@@ -289,7 +289,11 @@ impl MetricsReader {
             authority: target.address.clone(),
             is_https: worker.https,
         };
-        let asked = self.engines.asked(&worker, &address, turn);
+        let mut asked = self.engines.asked(&worker, &address, turn);
+        let report = self.node.reports().get(&source.worker);
+        if let Some(port) = report.and_then(|report| report.metrics_port()) {
+            asked = asked.at_port(port);
+        }
         match self.engines.reader.metrics(asked, SCRAPE_TIMEOUT).await {
             Ok((status, mut metrics))
                 if status == StatusCode::OK || EngineMetrics::are_off(status) =>

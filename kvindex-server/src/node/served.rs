@@ -35,6 +35,11 @@ pub struct EngineReport {
 }
 
 impl EngineReport {
+    /// Returns the port of the engine's metrics, if that is not the API's.
+    pub(crate) fn metrics_port(&self) -> Option<u16> {
+        self.description.as_ref()?.metrics_port
+    }
+
     pub(super) fn adapter_paths(&self) -> Option<&BTreeMap<String, String>> {
         Some(&self.models.as_ref()?.adapter_paths)
     }

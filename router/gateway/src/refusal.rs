@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use kvindex_engines::{Api, UnknownModel};
-use kvindex_resilience::Overloaded;
+use kvindex_resilience::{Failure, Overloaded};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -125,6 +125,16 @@ impl Refusal {
             names.join(", ")
         );
         Self::new(RefusalReason::InvalidBody, message)
+    }
+
+    /// Returns the error for a response that has begun, and cannot be completed.
+    pub(crate) fn incomplete_answer(cause: Failure) -> Self {
+        let what = match cause {
+            Failure::Left => "the engine stopped generating",
+            _ => "the connection to the engine broke",
+        };
+        let message = format!("{what} before the answer was complete; send the request again");
+        Self::new(RefusalReason::EngineFailed, message)
     }
 
     pub(crate) fn nothing_decodes() -> Self {

@@ -103,6 +103,8 @@ pub struct OpenAttempt {
     pub work: AttemptWork,
     /// When the request was sent.
     pub sent_at: Duration,
+    /// The data-parallel rank that has the request, if the engine has several and that is known.
+    pub rank: Option<u32>,
     /// True once the engine has sent a part of the answer. Headers and comments do not count.
     pub has_output: bool,
     /// True while the response is not read, because the client has not taken the last piece.

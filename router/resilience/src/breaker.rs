@@ -14,9 +14,10 @@
 //! | half-open | a confirmed or lone error | open, with a longer pause |
 
 use crate::errors::{Evidence, Flows, Run, Successes, UnsettledError};
-use crate::silence::Silence;
+use crate::silence::{RankSilence, Silence};
 use crate::{Blame, Condition, EjectionReason, GroupId, Presence, Probe, Rules, TICK};
 use kvindex_scheduler::FlowId;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The longest pause before an ejected engine gets a trial. It bounds the time that a repaired
@@ -79,6 +80,7 @@ pub(crate) struct Breaker {
     /// tick, the gateway's once-per-second check of all engines.
     pub(crate) answering_since: Option<Duration>,
     pub(crate) silence: Silence,
+    pub(crate) rank_silences: BTreeMap<u32, RankSilence>,
 }
 
 impl Breaker {
@@ -100,6 +102,7 @@ impl Breaker {
             worked_at: None,
             answering_since: None,
             silence: Silence::default(),
+            rank_silences: BTreeMap::new(),
         }
     }
 

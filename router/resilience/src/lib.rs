@@ -33,4 +33,4 @@ pub use history::History;
 pub use ids::{EngineKey, GroupId};
 pub use load_shedding::{Charge, LoadShedder, Overloaded};
 pub use rules::{PROBE_TIMEOUT, Rules, TICK};
-pub use silence::{Hang, Observation, Verdict};
+pub use silence::{Hang, Observation, RankWork, Verdict};

@@ -28,6 +28,9 @@
 //! its port and finish its answers, and a process that dies resets their connections. A connection
 //! that times out is evidence, because a host that has vanished resets nothing.
 //!
+//! A data-parallel rank that is silent while another rank of its engine works has the same two
+//! deadlines. The engine is not ejected, because the scheduler avoids that rank.
+//!
 //! # Limits
 //!
 //! - A frozen engine is ejected only once it has got a request.
@@ -68,11 +71,24 @@ pub struct Observation<'a> {
     pub metrics: MetricsView,
     /// The engine's open attempts.
     pub open: &'a [OpenAttempt],
+    /// The ranks whose own step counters the metrics show. Empty for an engine with one rank.
+    pub ranks: &'a [RankWork],
+}
+
+/// When one data-parallel rank of an engine last worked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RankWork {
+    /// The rank, as in [`OpenAttempt::rank`].
+    pub rank: u32,
+    /// Like [`Observation::worked_at`].
+    pub worked_at: Option<Duration>,
 }
 
 /// The finding that an engine hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hang {
+    /// The rank that hangs; `None` for the whole engine.
+    rank: Option<u32>,
     worked_at: Option<Duration>,
     /// Whether the evidence also applies to non-streaming responses.
     covers_whole_answers: bool,
@@ -98,7 +114,8 @@ impl Hang {
     #[must_use]
     pub fn verdict(self, attempt: &OpenAttempt) -> Verdict {
         let is_whole = attempt.work.form == ResponseForm::Whole;
-        if attempt.waits_for_client || is_whole && !self.covers_whole_answers {
+        let is_at_other_rank = self.rank.is_some() && self.rank != attempt.rank;
+        if is_at_other_rank || attempt.waits_for_client || is_whole && !self.covers_whole_answers {
             return Verdict::Stay;
         }
         match (attempt.has_output, self.is_final) {
@@ -208,9 +225,58 @@ impl Silence {
             MetricsView::Missing => self.has_failed_probe(),
         };
         Some(Hang {
+            rank: None,
             worked_at,
             covers_whole_answers,
             is_final: self.in_minority >= rules.abandon_after,
+        })
+    }
+}
+
+/// The silence of one rank, which the work of the engine's other ranks hides from its breaker. They
+/// take the place of its peers, and no probe is needed, because they show that the server works.
+#[derive(Debug, Default)]
+pub(crate) struct RankSilence {
+    worked_at: Option<Duration>,
+    silence: Silence,
+}
+
+impl RankSilence {
+    /// Records that `elapsed` has passed, and returns the rank's hang. `has_witness` says whether
+    /// another rank of the engine works.
+    pub(crate) fn pass(
+        &mut self,
+        elapsed: Duration,
+        work: RankWork,
+        engine: &Observation<'_>,
+        has_witness: bool,
+        rules: &Rules,
+    ) -> Option<Hang> {
+        let silence = &mut self.silence;
+        if work.worked_at > self.worked_at {
+            self.worked_at = work.worked_at;
+            *silence = Silence::default();
+            return None;
+        }
+        let mut open = engine.open.to_vec();
+        open.retain(|attempt| attempt.rank == Some(work.rank));
+        silence.pass(
+            elapsed,
+            &Observation {
+                open: &open,
+                ..*engine
+            },
+        );
+        if !has_witness || !silence.is_silent(rules) || !silence.is_attributable() {
+            return None;
+        }
+        silence.alone += elapsed;
+        let hangs = silence.alone >= rules.eject_after && !silence.may_be_prefill(rules);
+        hangs.then_some(Hang {
+            rank: Some(work.rank),
+            worked_at: self.worked_at,
+            covers_whole_answers: true,
+            is_final: silence.alone >= rules.abandon_after,
         })
     }
 }

@@ -6,7 +6,7 @@ from rig.node import Node
 from rig.processes import until
 
 
-def engine_pod(engine, role, claim="models"):
+def engine_pod(engine, role, claim="models", weights=None):
     """Returns a pod with the engine's command line, whose model is on the volume `claim`."""
     if engine.kind == "vllm":
         command = ["vllm", *engine.arguments[1:]]
@@ -22,6 +22,8 @@ def engine_pod(engine, role, claim="models"):
     }
     volume = {"name": "models", "persistentVolumeClaim": {"claimName": claim}}
     labels = {"app": "engine", "llm-d.ai/role": role}
+    if weights:
+        labels["kvindex.io/weights"] = weights
     return {
         "kind": "Pod",
         "metadata": {"name": engine.worker_id, "labels": labels},

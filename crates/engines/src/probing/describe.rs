@@ -23,7 +23,7 @@ use crate::probing::event_sources::{self, EventSource, EventSummary, PublisherCo
 use crate::probing::load::ScrapedLoad;
 use crate::probing::metrics::{CacheConfig, EngineMetrics, offload_chunk};
 use crate::probing::reader::{AskedEngine, EngineReader, MeteredCalls, on_reader_thread};
-use crate::probing::transfer_report::{ReportGap, SglangTransferInfo, TransferReport};
+use crate::probing::transfer_report::{ReportGap, SglangTransferInfo, TransferReport, parse_port};
 use crate::requests::models::ServedModels;
 use crate::workers::{KvProperty, RankSpread, ReportedCache};
 
@@ -68,6 +68,8 @@ pub struct EngineDescription {
     pub caches_prefixes: Option<bool>,
     /// Whether `/metrics` has the number of waiting or running requests.
     pub has_metrics: Option<bool>,
+    /// The port of `/metrics`, if that is not the API's. Only SGLang has such a port.
+    pub metrics_port: Option<u16>,
     /// Whether responses contain `cached_tokens`. Only SGLang reports this setting.
     pub reports_cached_tokens: Option<bool>,
     /// Whether the engine renders Messages and Responses requests. Only vLLM can.
@@ -504,6 +506,8 @@ struct ServerInfo {
     disaggregation_mode: Option<String>,
     disable_radix_cache: Option<bool>,
     enable_metrics: Option<bool>,
+    #[serde(default)]
+    metrics_server_port: Value,
     enable_cache_report: Option<bool>,
     /// This field and the next accept any type, so that an unexpected value hides no other field.
     #[serde(default)]
@@ -567,6 +571,9 @@ impl EngineDescription {
         self.role = role.filter(|role| *role != EngineRole::Aggregate);
         self.caches_prefixes = info.disable_radix_cache.map(|is_off| !is_off);
         self.has_metrics = info.enable_metrics;
+        if info.enable_metrics == Some(true) {
+            self.metrics_port = parse_port(&info.metrics_server_port);
+        }
         self.reports_cached_tokens = info.enable_cache_report;
         if info.disaggregation_mode.is_some() {
             self.transfer

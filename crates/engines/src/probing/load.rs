@@ -22,6 +22,9 @@ pub struct RankLoad {
     pub rank: Option<u32>,
     /// The scraped gauges.
     pub scrape: EngineScrape,
+    /// A value that differs between two scrapes if the rank has computed anything in between.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<u64>,
 }
 
 /// A rank behind an engine's address.
@@ -58,7 +61,11 @@ impl ScrapedLoad {
     pub fn limit_to(&mut self, registered: usize) {
         if self.0.len() > registered {
             let scrape = self.total();
-            self.0 = vec![RankLoad { rank: None, scrape }];
+            self.0 = vec![RankLoad {
+                rank: None,
+                scrape,
+                progress: None,
+            }];
         }
     }
 
@@ -72,24 +79,37 @@ impl ScrapedLoad {
         if self.0.is_empty() || ranks.is_empty() {
             return;
         }
+        if let Some(loads) = self.by_rank(&mut ranks) {
+            for (engine, load) in loads {
+                record(&[engine], load.scrape);
+            }
+        } else {
+            let engines: Vec<_> = ranks.iter().map(|rank| rank.engine).collect();
+            record(&engines, self.total());
+        }
+    }
+
+    /// Returns the load of each of `ranks` that the scrape shows, and sorts them; `None` if the
+    /// scrape does not tell them apart. `ranks` are all ranks behind the metrics endpoint.
+    pub fn by_rank<Id: Copy + Ord>(
+        &self,
+        ranks: &mut [ScheduledRank<Id>],
+    ) -> Option<Vec<(Id, RankLoad)>> {
         ranks.sort_unstable();
         let has_numbers = self.0.iter().all(|load| load.rank.is_some());
         if !has_numbers || self.0.len() > ranks.len() {
-            let engines: Vec<_> = ranks.iter().map(|rank| rank.engine).collect();
-            record(&engines, self.total());
-        } else if self.0.len() == ranks.len() {
-            // Match by position, because an engine may number its own ranks from 0.
-            for (rank, load) in ranks.iter().zip(&self.0) {
-                record(&[rank.engine], load.scrape);
-            }
-        } else {
-            for load in &self.0 {
-                let found = ranks.binary_search_by_key(&load.rank, |rank| Some(rank.dp_rank));
-                if let Ok(position) = found {
-                    record(&[ranks[position].engine], load.scrape);
-                }
-            }
+            return None;
         }
+        if self.0.len() == ranks.len() {
+            // Match by position, because an engine may number its own ranks from 0.
+            let engines = ranks.iter().map(|rank| rank.engine);
+            return Some(engines.zip(self.0.iter().copied()).collect());
+        }
+        let find = |load: &RankLoad| {
+            let found = ranks.binary_search_by_key(&load.rank, |rank| Some(rank.dp_rank));
+            Some((ranks[found.ok()?].engine, *load))
+        };
+        Some(self.0.iter().filter_map(find).collect())
     }
 
     /// Returns the load of all ranks together.
@@ -115,6 +135,7 @@ mod tests {
         let load = |rank: &Option<u32>| RankLoad {
             rank: *rank,
             scrape: EngineScrape::default().with_running(rank.unwrap_or(100)),
+            progress: None,
         };
         ranks.iter().map(load).collect()
     }

@@ -282,28 +282,36 @@ impl EngineMetrics {
             let sum = ranks.values().copied().reduce(|sum, value| sum + value)?;
             Some(u64::from(requests(sum)))
         };
+        // The hashes are summed, because the order of the lines may change.
+        let mut progress = BTreeMap::<RankLabel<'_>, u64>::new();
+        for sample in named(&PROGRESS) {
+            let hash = xxh3_64_with_seed(sample.name.as_bytes(), sample_value(sample).to_bits());
+            let sum = progress.entry(rank_label(sample)).or_default();
+            *sum = sum.wrapping_add(hash);
+        }
         let load = running.iter().filter_map(|(label, running)| {
             let scrape = EngineScrape::default()
                 .with_running(requests(*running))
                 .with_waiting(requests(*waiting.get(label)?))
                 .with_kv_usage(kv_usage.get(label).map(|usage| usage.min(1.0)));
             let rank = label.and_then(|number| number.parse().ok());
-            Some(RankLoad { rank, scrape })
+            let progress = progress.get(label).copied();
+            Some(RankLoad {
+                rank,
+                scrape,
+                progress,
+            })
         });
         let sleeps = |sample: &MetricSample<'_>| {
             sample.label("sleep_state") == Some("awake") && sample.value() == Some(0.0)
         };
-        // The hashes are summed, because the order of the lines may change.
-        let progress = named(&PROGRESS).map(|sample| {
-            xxh3_64_with_seed(sample.name.as_bytes(), sample_value(sample).to_bits())
-        });
         Self {
             waiting: total(&waiting),
             running: total(&running),
             load: load.collect(),
             has_lazy_gauges: named(&RUNNING).any(|sample| sample.name.starts_with("sglang:")),
             is_asleep: named(&[SLEEP_STATE]).any(sleeps),
-            progress: progress.reduce(u64::wrapping_add),
+            progress: progress.values().copied().reduce(u64::wrapping_add),
             prompts: prompt_counters(&samples),
             pulls: PullCounters::parse(&samples),
         }
@@ -459,6 +467,10 @@ fn sum_values<'a>(series: impl Iterator<Item = &'a MetricSample<'a>>) -> Option<
 /// The label value that identifies a data-parallel rank in a scrape.
 type RankLabel<'a> = Option<&'a str>;
 
+fn rank_label<'a>(sample: &'a MetricSample<'a>) -> RankLabel<'a> {
+    sample.label("dp_rank").or_else(|| sample.label("engine"))
+}
+
 /// Sums the gauges of each data-parallel rank, using only the largest series of each gauge. The
 /// other series repeat that value (tensor-parallel ranks) or break it down (priorities).
 fn by_rank<'a>(
@@ -469,8 +481,7 @@ fn by_rank<'a>(
         let Some(value) = sample.value() else {
             continue;
         };
-        let rank = sample.label("dp_rank").or_else(|| sample.label("engine"));
-        let largest: &mut f64 = gauges.entry((rank, sample.name)).or_default();
+        let largest: &mut f64 = gauges.entry((rank_label(sample), sample.name)).or_default();
         *largest = largest.max(value);
     }
     let mut ranks: BTreeMap<RankLabel<'a>, f64> = BTreeMap::new();
@@ -576,12 +587,13 @@ mod tests {
         ] {
             assert_eq!(read_page(page).load, ScrapedLoad::default(), "{page}");
         }
-        let load = |rank, running, kv_usage| RankLoad {
-            rank: Some(rank),
-            scrape: EngineScrape::default()
+        let load = |rank: u32, running, kv_usage: Option<f64>| {
+            let scrape = EngineScrape::default()
                 .with_running(running)
                 .with_waiting(1)
-                .with_kv_usage(kv_usage),
+                .with_kv_usage(kv_usage);
+            // The usage is also a sign of progress.
+            (Some(rank), scrape, kv_usage.is_some())
         };
         let expected = [load(2, 3, None), load(10, 0, Some(0.5))];
         for page in [
@@ -598,7 +610,10 @@ sglang:num_queue_reqs{dp_rank="10"} 1
 sglang:num_queue_reqs{dp_rank="2"} 1
 sglang:token_usage{dp_rank="10"} 0.5"#,
         ] {
-            assert_eq!(read_page(page).load.ranks(), expected, "{page}");
+            let metrics = read_page(page);
+            let ranks = metrics.load.ranks().iter();
+            let read = ranks.map(|load| (load.rank, load.scrape, load.progress.is_some()));
+            assert_eq!(read.collect::<Vec<_>>(), expected, "{page}");
         }
     }
 

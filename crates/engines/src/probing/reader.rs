@@ -82,6 +82,23 @@ pub struct AskedEngine {
     pub meter: Arc<ReadMeter>,
 }
 
+impl AskedEngine {
+    /// Returns the target for a further port of the engine's host. Such a port has no TLS, so it
+    /// gets no API key.
+    #[must_use]
+    pub fn at_port(self, port: u16) -> Self {
+        let address = EngineAddress {
+            authority: format!("{}:{port}", self.address.host()),
+            is_https: false,
+        };
+        Self {
+            address,
+            headers: HeaderMap::new(),
+            ..self
+        }
+    }
+}
+
 impl EngineReader {
     /// Creates a reader with a connection budget and trusted certificates, like
     /// [`EngineClient::with_budget_and_trust`].

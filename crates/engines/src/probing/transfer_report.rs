@@ -9,7 +9,7 @@
 //! | Mooncake's bootstrap server | the ids of a prefill engine's ranks |
 //! | SGLang's `/server_info` | its whole command line |
 
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use kvindex_core::internal::EngineRole;
 use kvindex_net::look_up;
 use kvindex_net::{Host, MetricSample, metric_samples};
@@ -20,8 +20,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
+use crate::client::EngineCall;
 use crate::client::answers::{is_name, is_transient_failure};
-use crate::client::{EngineAddress, EngineCall};
 use crate::probing::metrics::{
     CACHE_CONFIG, MOONCAKE_SERIES, NIXL_SERIES, OFFLOADING_SERIES, TIER_SERIES,
 };
@@ -235,7 +235,7 @@ fn unquoted_text(value: &Value) -> String {
 }
 
 /// Returns a port that is given as a number or as a string.
-fn parse_port(value: &Value) -> Option<u16> {
+pub(super) fn parse_port(value: &Value) -> Option<u16> {
     let port: u16 = unquoted_text(value).parse().ok()?;
     (port > 0).then_some(port)
 }
@@ -374,16 +374,7 @@ async fn engine_ids(
     struct BootstrapEntry {
         engine_id: String,
     }
-    let port = worker.transfer.bootstrap_port();
-    let address = EngineAddress {
-        authority: format!("{}:{port}", engine.address.host()),
-        is_https: false,
-    };
-    let calls = reader.calls_to(AskedEngine {
-        address,
-        headers: HeaderMap::new(),
-        ..engine
-    });
+    let calls = reader.calls_to(engine.at_port(worker.transfer.bootstrap_port()));
     let (_, body) = calls.json(EngineCall::get("/query")).await.ok()?;
     let entries: BTreeMap<u32, BootstrapEntry> = serde_json::from_slice(&body).ok()?;
     let streams = &worker.streams;

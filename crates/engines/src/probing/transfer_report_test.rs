@@ -96,7 +96,7 @@ async fn completed(engine: &ScriptedEngine) -> TransferReport {
     let key = http::HeaderValue::from_static("Bearer key");
     let asked = AskedEngine {
         address: worker.engine_address().unwrap(),
-        headers: HeaderMap::from_iter([(http::header::AUTHORIZATION, key)]),
+        headers: http::HeaderMap::from_iter([(http::header::AUTHORIZATION, key)]),
         owner: kvindex_net::NameOwner::Process,
         meter: std::sync::Arc::default(),
     };

@@ -135,7 +135,8 @@ fn pods_with_one_path_differ_if_its_files_come_from_elsewhere() {
             }],
             "initContainers": [{
                 "name": "download", "image": "a", "args": ["s3://a/$(VERSION)"], "volumeMounts": mounts,
-                "env": [{"name": "VERSION", "value": "a"}, {"name": "LEADER", "value": "a"}],
+                "env": [{"name": "VERSION", "value": "a"}, {"name": "LEADER", "value": "a"}, {"name": "MODEL_ID", "value": "a"}],
+                "envFrom": [{"configMapRef": {"name": "a"}}],
             }],
             "volumes": [
                 {"name": "files", "persistentVolumeClaim": {"claimName": "a"}},
@@ -163,6 +164,8 @@ fn pods_with_one_path_differ_if_its_files_come_from_elsewhere() {
         ("/spec/initContainers/0/args/0", true),
         ("/spec/initContainers/0/env/0/value", true),
         ("/spec/initContainers/0/env/1/value", false),
+        ("/spec/initContainers/0/env/2/value", true),
+        ("/spec/initContainers/0/envFrom/0/configMapRef/name", true),
         ("/spec/volumes/1/persistentVolumeClaim/claimName", false),
         ("/metadata/name", false),
     ] {
@@ -175,6 +178,10 @@ fn pods_with_one_path_differ_if_its_files_come_from_elsewhere() {
         assert_eq!(is_changed(&sglang), differs, "{field}");
         assert!(!is_changed(&labelled), "{field}");
     }
+    let renamed = original.to_string().replace("files", "weights");
+    let mut other_role: serde_json::Value = renamed.parse().unwrap();
+    other_role["spec"]["containers"][0]["volumeMounts"][0]["readOnly"] = json!(true);
+    assert_eq!(settings_of(&other_role), settings_of(&original));
 }
 
 #[test]

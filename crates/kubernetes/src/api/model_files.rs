@@ -9,6 +9,9 @@ use serde_json::{Value, json};
 use std::path::Path;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// Words in the names of variables from which a downloader's own entry point may take its source.
+const SOURCE_WORDS: [&str; 6] = ["MODEL", "URI", "REPO", "REVISION", "BUCKET", "CHECKPOINT"];
+
 /// Returns a fingerprint that is equal for pods that obtain the files at `model_path` in the same
 /// way; `None` if that path is on none of the engine's volumes.
 pub(super) fn origin(
@@ -57,12 +60,17 @@ fn writer_inputs(container: &core::Container) -> Value {
         .chain(&container.args)
         .flatten()
         .collect();
-    // Keep only the variables that the command line mentions. Controllers inject others, which may
-    // differ between pods.
-    let is_named = |variable: &&core::EnvVar| {
+    // Keep only the variables that the command line mentions, or that seem to name a source.
+    // Controllers inject others, which may differ between pods.
+    let may_select_files = |variable: &&core::EnvVar| {
         let name = variable.name.as_str();
-        words.iter().any(|word| word.contains(name))
+        // An HTTP address is more often a proxy's or a collector's.
+        let is_storage_uri = |value: &String| value.contains("://") && !value.starts_with("http");
+        variable.value.iter().any(is_storage_uri)
+            || name.split('_').any(|word| SOURCE_WORDS.contains(&word))
+            || words.iter().any(|word| word.contains(name))
     };
-    let variables: Vec<_> = container.env.iter().flatten().filter(is_named).collect();
-    json!([container.image, words, variables])
+    let variables = container.env.iter().flatten().filter(may_select_files);
+    let variables: Vec<_> = variables.collect();
+    json!([container.image, words, variables, container.env_from])
 }

@@ -615,6 +615,8 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
     Some(v1::Served {
         names: models.names,
         adapters: models.adapters,
+        age_ms: None,
+        metrics_port: report.metrics_port().unwrap_or(0).into(),
         adapter_paths: models.adapter_paths.into_iter().collect(),
         max_model_len: models.longest_sequence.unwrap_or(0),
         block_size: report

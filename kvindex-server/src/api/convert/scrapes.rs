@@ -42,5 +42,6 @@ fn rank_gauges(load: &RankLoad) -> v1::RankGauges {
         running: load.scrape.running,
         waiting: load.scrape.waiting,
         kv_usage: load.scrape.kv_usage,
+        progress: load.progress,
     }
 }

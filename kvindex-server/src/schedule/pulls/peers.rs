@@ -175,7 +175,13 @@ mod tests {
         let target = |running: u32, steps: u64| {
             let scrape = EngineScrape::default().with_running(running);
             EngineMetrics {
-                load: [RankLoad { rank: None, scrape }].into_iter().collect(),
+                load: [RankLoad {
+                    rank: None,
+                    scrape,
+                    progress: None,
+                }]
+                .into_iter()
+                .collect(),
                 progress: Some(steps),
                 ..EngineMetrics::default()
             }

@@ -1,6 +1,7 @@
 //! Which prefill and decode engines a node pairs.
 
 use kvindex_proto::v1;
+use kvindex_testkit::engine::{Json, ScriptedEngine};
 use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::{prompt, stored, tokens, worker};
 use serde_json::{Value, json};
@@ -82,18 +83,44 @@ async fn roles_from_a_caller_do_not_pair_other_weights() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kinds_are_separated_until_a_partner_is_drained_also_in_a_short_list() {
+async fn label_on_one_side_separates_engines_that_have_no_other_partner() {
     let mut node = TestNode::start().await;
     add(&mut node, "p-old", "", 1).await;
-    add(&mut node, "d-old", "", 1).await;
     add(&mut node, "d-new", "v2", 1).await;
-    let across = || named("p-old", "d-new");
-    expect_plan(&node, across(), "prefill p-old, decode d-new").await;
+    expect_plan(&node, json!([]), "serve d-new").await;
+    assert_eq!(rolled_up(&node).await, ["", "d-new"]);
+}
 
-    add(&mut node, "p-new", "v2", 1).await;
-    expect_plan(&node, across(), "serve d-new").await;
-
-    let (status, _) = node.post("/v1/drain", &json!({"worker_id": "d-old"})).await;
-    assert_eq!(status, 200);
-    expect_plan(&node, across(), "prefill p-old, decode d-new").await;
+#[tokio::test(flavor = "multi_thread")]
+async fn pairs_follow_the_paths_of_the_adapters_that_the_engines_list() {
+    let mut node = TestNode::start().await;
+    let list_adapter = |engine: &ScriptedEngine, path: &str| {
+        let model = worker("any").model;
+        let adapter = json!({"id": "sql", "parent": model, "root": path});
+        engine.answer(
+            "/v1/models",
+            Json(json!({"data": [{"id": model}, adapter]})),
+        );
+    };
+    let engines = [(); 2].map(|()| ScriptedEngine::without_routes());
+    for (engine, role) in engines.iter().zip(["prefill", "decode"]) {
+        list_adapter(engine, "/old");
+        let request = v1::RegisterRequest {
+            address: Some(engine.address().to_string()),
+            role: Some(role.into()),
+            pd_group: Some("g".into()),
+            ..worker(role)
+        };
+        node.register_as(request).await;
+        node.push(role, 0, vec![stored(1)]).await;
+    }
+    for (path, plan, prefill) in [
+        ("/old", "prefill prefill, decode decode", "prefill"),
+        ("/new", "serve decode", ""),
+        ("/old", "prefill prefill, decode decode", "prefill"),
+    ] {
+        list_adapter(&engines[1], path);
+        expect_plan(&node, json!([]), plan).await;
+        assert_eq!(rolled_up(&node).await, [prefill, "decode"]);
+    }
 }

@@ -1,5 +1,6 @@
 //! SGLang's own rules for ranks and names. The responses have the fields of SGLang 1.0.1.
 
+use kvindex_engines::workers::PairProfile;
 use kvindex_proto::v1;
 use kvindex_testkit::engine::{Json, OTHER_PATHS, ScriptedEngine, StatusCode};
 use kvindex_testkit::wait;
@@ -116,4 +117,56 @@ async fn match_and_tokenize_read_a_name_as_sglang_does() {
             "{answer}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overrides_are_read_whatever_their_spelling() {
+    let overrides = async |text: &str| {
+        let info = json!({"disaggregation_mode": "decode", "json_model_override_args": text});
+        let (worker, _) = described(info).await;
+        PairProfile::from_worker(&worker)
+    };
+    let plain = overrides("{}").await;
+    let changed = overrides(r#"{"a": 1, "b": 2}"#).await;
+    let respelled = overrides(r#"{"b":2,"a":1}"#).await;
+    assert!(plain.conflict(&changed).is_some());
+    assert_eq!(changed.conflict(&respelled), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_are_read_from_their_own_port_and_missing_ones_are_a_problem() {
+    let mut metrics = ScriptedEngine::without_routes();
+    metrics.answer("/metrics", "sglang:num_queue_reqs 7");
+    let port = metrics.address().port();
+    let engine = start_engine(json!({"enable_metrics": true, "metrics_server_port": port}));
+    let mut node = TestNode::start().await;
+    node.register_as(v1::RegisterRequest {
+        address: Some(engine.address().to_string()),
+        ..Default::default()
+    })
+    .await;
+    let list = async || {
+        let request = v1::ListWorkersRequest {
+            with_engine_states: true,
+            ..Default::default()
+        };
+        let listed = node.admin.clone().list_workers(request).await;
+        listed.unwrap().into_inner()
+    };
+    let wait_for_problem = async |text: &str| {
+        wait::until(text, async || {
+            let problems = list().await.workers.remove(0).problems;
+            problems.iter().any(|it| it.message.contains(text))
+        })
+        .await;
+    };
+    wait::until("the node has the engine's load", async || {
+        let states = list().await.engine_states;
+        states.iter().any(|state| state.waiting == Some(7))
+    })
+    .await;
+    metrics.answer("/metrics", StatusCode::NOT_FOUND);
+    wait_for_problem("the scrape found none").await;
+    metrics.stop_http();
+    wait_for_problem(&format!("its port {port} does not answer")).await;
 }

@@ -35,6 +35,8 @@ pub(crate) enum AwaitedParty {
 #[derive(Debug, Default)]
 pub(crate) struct RequestSignals {
     waits_for_client: AtomicBool,
+    /// Whether output has arrived since the supervisor last asked.
+    has_new_output: AtomicBool,
     leave: Notify,
     end: Notify,
 }
@@ -53,12 +55,18 @@ impl Attempts {
 
     /// Records that the request is sent to the engine of `load`. Returns `None` if that engine has
     /// no breaker.
-    pub(crate) fn begin(&self, load: &LoadGuard, work: AttemptWork) -> Option<Attempt> {
+    pub(crate) fn begin(
+        &self,
+        load: &LoadGuard,
+        work: AttemptWork,
+        rank: Option<u32>,
+    ) -> Option<Attempt> {
         let key = load.engine_key()?;
         Some(self.with_history(|breakers, now, history| {
             load.record_sent(OpenAttempt {
                 work,
                 sent_at: now,
+                rank,
                 ..OpenAttempt::default()
             });
             breakers.begin(now, history, key, work.blame)
@@ -115,6 +123,14 @@ impl RequestSignals {
 
     pub(super) fn waits_for_client(&self) -> bool {
         self.waits_for_client.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_output(&self) {
+        self.has_new_output.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn take_new_output(&self) -> bool {
+        self.has_new_output.swap(false, Ordering::Relaxed)
     }
 
     pub(super) fn send(&self, verdict: Verdict) {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use super::address::AddressTable;
 use super::state::LiveState;
-use super::transfer::{EngineTransfer, pair_profile, rank_peer_address};
+use super::transfer::{EngineTransfer, pair_profile, rank_peer_address, valid_port};
 
 /// An engine that can serve requests: one HTTP address.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,6 +34,8 @@ pub struct Engine {
     /// The registered address at which a node scrapes metrics that cover this engine's `ranks` and
     /// no others; `None` if there is no such address.
     pub(super) metrics_address: Option<String>,
+    /// The port of the engine's metrics, if that is not the API's.
+    pub(super) metrics_port: Option<u16>,
     pub(crate) model: EngineModel,
     pub(crate) role: EngineRole,
     /// Whether the worker's definition sets a role. If so, it overrides the pod's label.
@@ -113,6 +115,10 @@ impl Engine {
                 is_https: worker.https,
             },
             metrics_address: None,
+            metrics_port: worker
+                .served
+                .as_ref()
+                .and_then(|served| valid_port(served.metrics_port)),
             model: EngineModel {
                 indexed: Some(worker.model.clone()).filter(|model| !model.is_empty()),
                 kind,

@@ -9,8 +9,9 @@
 //! Metrics are optional. Without them, an engine's load is unknown, and only failed requests and
 //! health probes can take it out of rotation.
 
-use kvindex_engines::{EngineMetrics, ScrapeCost, ScrapeReader};
+use kvindex_engines::{EngineMetrics, RankLoad, ScheduledRank, ScrapeCost, ScrapeReader};
 use kvindex_resilience::{MetricsView, Presence, TICK};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Timeout of the gateway's own scrape. When a scrape fails, metrics of at least this age are
@@ -77,6 +78,8 @@ pub(super) struct Health {
     node_scrape: Option<NodeScrape>,
     /// The time of the last scrape whose step counters had changed.
     stepped_at: Option<Instant>,
+    /// Maps each rank's number in the metrics to the same time for that rank's counters.
+    rank_stepped_at: BTreeMap<Option<u32>, Instant>,
     /// Whether the gateway's own last scrape failed although the engine's host responded.
     has_failed_scrape: bool,
     is_unreachable: bool,
@@ -199,7 +202,29 @@ impl Health {
         {
             self.stepped_at = Some(taken_at);
         }
+        let earlier = self.metrics().map_or(&[][..], |last| last.load.ranks());
+        let stepped_at = |load: &RankLoad| {
+            let position = earlier.binary_search_by_key(&load.rank, |last| last.rank);
+            let is_unchanged = position.is_ok_and(|at| earlier[at].progress == load.progress);
+            match self.rank_stepped_at.get(&load.rank) {
+                Some(known) if is_unchanged => (load.rank, *known),
+                _ => (load.rank, taken_at),
+            }
+        };
+        let counting = metrics.load.ranks().iter();
+        let counting = counting.filter(|load| load.progress.is_some());
+        self.rank_stepped_at = counting.map(stepped_at).collect();
         self.metrics = Some((metrics, taken_at));
+    }
+
+    /// Returns when the step counters of each of `ranks` last changed, or were first seen. Leaves
+    /// out the ranks that have none of their own.
+    pub(super) fn rank_steps(&self, ranks: &mut [ScheduledRank<u32>]) -> BTreeMap<u32, Instant> {
+        let loads = self.metrics().and_then(|last| last.load.by_rank(ranks));
+        let loads = loads.into_iter().flatten();
+        loads
+            .filter_map(|(rank, load)| Some((rank, *self.rank_stepped_at.get(&load.rank)?)))
+            .collect()
     }
 
     fn is_read_by_node(&self, now: Instant) -> bool {

@@ -392,6 +392,7 @@ impl FleetState {
             if engine.model.served.is_none() && was_reported_by_node {
                 engine.model.served.clone_from(&before.model.served);
                 engine.cache_tokens = before.cache_tokens;
+                engine.metrics_port = before.metrics_port;
             }
             self.own_lists.complete(engine);
             if matches!(engine.role, EngineRole::Prefill | EngineRole::Decode) {

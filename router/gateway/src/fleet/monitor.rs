@@ -97,7 +97,14 @@ impl Fleet {
         };
         let asked = engine.next_reading().await;
         let began = Instant::now();
-        let answer = self.reader.metrics(asked, SCRAPE_TIMEOUT).await;
+        let mut answer = self.reader.metrics(asked.clone(), SCRAPE_TIMEOUT).await;
+        // Only the API's port shows whether the engine is reachable, so it is asked first.
+        if let Some(port) = engine.metrics_port
+            && answer.is_ok()
+        {
+            let at_own_port = self.reader.metrics(asked.at_port(port), TICK).await;
+            answer = at_own_port.or(answer);
+        }
         // An engine also builds a page that arrives too late.
         if !matches!(answer, Err(MetricsError::Call(_))) {
             let mut health = engine.state.health.lock();
@@ -149,6 +156,7 @@ fn node_scrape(state: &v1::EngineState, asked_at: Instant) -> Option<NodeScrape>
             .with_running(gauges.running)
             .with_waiting(gauges.waiting)
             .with_kv_usage(gauges.kv_usage),
+        progress: gauges.progress,
     };
     let metrics = state.readable.then(|| EngineMetrics {
         waiting: state.waiting,

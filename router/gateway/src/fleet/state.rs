@@ -1,6 +1,6 @@
 //! The load and health of the engine at one address, as seen by this process.
 
-use kvindex_engines::ReadMeter;
+use kvindex_engines::{ReadMeter, ScheduledRank};
 use kvindex_resilience::{Blame, Condition, EngineKey, GroupId, Hang, MetricsView, OpenAttempt};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -98,6 +98,8 @@ pub(super) struct Activity {
     pub(super) worked_at: Option<Instant>,
     pub(super) metrics: MetricsView,
     pub(super) open: Vec<OpenAttempt>,
+    /// Maps each rank with step counters of its own to the time of its last work.
+    pub(super) ranks: BTreeMap<u32, Instant>,
 }
 
 /// A request's share of an engine's load. Released when dropped.
@@ -229,7 +231,9 @@ impl LiveState {
         }
     }
 
-    pub(super) fn take_activity(&self) -> Activity {
+    /// Returns the engine's activity. `ranks` has the value of the rank header for each rank, and is
+    /// empty if there is only one.
+    pub(super) fn take_activity(&self, ranks: &mut [ScheduledRank<u32>]) -> Activity {
         let has_output = self.has_new_output.swap(false, Ordering::Relaxed);
         let load = self.load.lock();
         let requests = load.requests.values();
@@ -243,9 +247,19 @@ impl LiveState {
         } else if let Some(worked_at) = worked_at {
             self.progress.record(worked_at.into());
         }
+        let mut ranks = health.rank_steps(ranks);
+        for request in load.requests.values() {
+            let rank = request.sent.and_then(|attempt| attempt.rank);
+            if request.signals.take_new_output()
+                && let Some(worked_at) = rank.and_then(|rank| ranks.get_mut(&rank))
+            {
+                *worked_at = now;
+            }
+        }
         Activity {
             worked_at,
             metrics,
+            ranks,
             open: computing.filter_map(OwnRequest::attempt).collect(),
         }
     }

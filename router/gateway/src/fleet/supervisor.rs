@@ -4,8 +4,10 @@
 //! The lock of the breakers is taken before any lock of a [`LiveState`], never after one.
 
 use kvindex_core::EngineKind;
+use kvindex_engines::ScheduledRank;
 use kvindex_resilience::{
-    Action, Breakers, Condition, EngineKey, GroupId, MetricsView, Observation, Probe, Rules,
+    Action, Breakers, Condition, EngineKey, GroupId, MetricsView, Observation, Probe, RankWork,
+    Rules,
 };
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
@@ -129,25 +131,35 @@ impl Supervisor {
     /// requests).
     pub(super) fn tick(&self) {
         let members = self.state.lock().members.clone();
+        let since_start = |time: Instant| time.saturating_duration_since(self.started);
         let mut activities = Vec::new();
         for (key, engine) in members {
-            let mut activity = engine.state.take_activity();
+            let ranks = engine.rank_names().filter_map(|rank| {
+                Some(ScheduledRank {
+                    dp_rank: rank.dp_rank,
+                    engine: rank.header?,
+                })
+            });
+            let mut activity = engine.state.take_activity(&mut ranks.collect::<Vec<_>>());
             // Do not treat a slow prefill as a hang while the server still answers scrapes.
             if activity.metrics != MetricsView::Missing && may_hide_prefill(&engine) {
                 activity.open.clear();
             }
-            activities.push((key, activity));
+            let ranks = activity.ranks.iter().map(|(&rank, &worked_at)| RankWork {
+                rank,
+                worked_at: Some(since_start(worked_at)),
+            });
+            let ranks: Vec<_> = ranks.collect();
+            activities.push((key, activity, ranks));
         }
         let observations: Vec<_> = activities
             .iter()
-            .map(|(key, activity)| {
-                let since_start = |time: Instant| time.saturating_duration_since(self.started);
-                Observation {
-                    engine: *key,
-                    worked_at: activity.worked_at.map(since_start),
-                    metrics: activity.metrics,
-                    open: &activity.open,
-                }
+            .map(|(key, activity, ranks)| Observation {
+                engine: *key,
+                worked_at: activity.worked_at.map(since_start),
+                metrics: activity.metrics,
+                open: &activity.open,
+                ranks,
             })
             .collect();
         self.with_breakers(|breakers, now| breakers.tick(now, &observations));

@@ -74,7 +74,7 @@ pub(super) fn rank_peer_address(worker: &v1::Worker, dp_rank: u32) -> Option<Pee
     })
 }
 
-fn valid_port(number: u32) -> Option<u16> {
+pub(super) fn valid_port(number: u32) -> Option<u16> {
     u16::try_from(number).ok().filter(|port| *port > 0)
 }
 

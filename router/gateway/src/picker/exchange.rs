@@ -374,6 +374,36 @@ impl Exchange {
         )));
     }
 
+    /// Adds bytes to a response body, right after the gateway has signalled its end. Does nothing if
+    /// the response has no body, or that body bypasses the picker.
+    pub(super) fn add_last_piece(&mut self, body: Bytes) {
+        let last = self.output.back_mut();
+        let mut trailers = None;
+        match last.and_then(|message| message.response.as_mut()) {
+            Some(Outgoing::ResponseBody(part)) => {
+                let mutation = part.response.as_mut();
+                let mutation = mutation.and_then(|response| response.body_mutation.as_mut());
+                let piece = mutation.and_then(|mutation| mutation.streamed_response.as_mut());
+                piece
+                    .into_iter()
+                    .for_each(|piece| piece.end_of_stream = false);
+            }
+            Some(Outgoing::ResponseTrailers(_)) if !self.skips_response_body => {
+                trailers = self.output.pop_back();
+            }
+            _ => return,
+        }
+        let end_of_stream = trailers.is_none();
+        self.send_piece(
+            Outgoing::ResponseBody,
+            wire::HttpBody {
+                body,
+                end_of_stream,
+            },
+        );
+        self.output.extend(trailers);
+    }
+
     fn send_piece(&mut self, kind: fn(wire::PartResponse) -> Outgoing, mut piece: wire::HttpBody) {
         loop {
             let body = piece.body.split_to(piece.body.len().min(MAX_PIECE));

@@ -205,7 +205,14 @@ impl GatewayStream {
         if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
             // If no chunk contained output, count the end of the response as output.
             pick.flight.on_output();
-            pick.flight.complete();
+            if pick.flight.complete().is_err() {
+                // End a cut event first, so that the client can read the error.
+                let is_in_event = pick.flight.response().incomplete_bytes() > 0;
+                let separator = if is_in_event { "\n\n" } else { "" };
+                let event = pick.flight.cut_stream_event();
+                self.exchange
+                    .add_last_piece(format!("{separator}{event}").into());
+            }
         }
         Ok(())
     }

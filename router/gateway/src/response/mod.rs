@@ -12,12 +12,14 @@
 //! event: response.failed …            Error(500), End
 //! ```
 
+mod error_form;
 mod usage;
 
 use axum::http::StatusCode;
 use memchr::memchr2;
 use std::collections::VecDeque;
 
+pub(crate) use error_form::ErrorForm;
 use usage::UsageScanner;
 
 /// Number of leading bytes of a response that are kept to find its id.
@@ -181,15 +183,25 @@ impl ResponseReader {
         }
     }
 
-    /// Records the end of the body. A last event counts even if it lacks its empty line.
+    /// Records the end of the body. A last event counts even if it lacks its empty line, but not if
+    /// it ends within its JSON.
     pub(crate) fn finish(&mut self) {
-        if matches!(
+        let is_in_event = matches!(
             self.position,
             StreamPosition::InLine | StreamPosition::AfterLine
-        ) {
+        );
+        if is_in_event && !self.scanner.is_within_json() {
             self.position = StreamPosition::BetweenEvents;
             self.end_event(&[]);
         }
+    }
+
+    /// Returns true if a [finished](Self::finish) stream lacks its last event, and a finish reason
+    /// for one of its `sequences`. A body that is no stream cannot show that.
+    pub(crate) fn is_cut(&self, sequences: u32) -> bool {
+        let has_finished =
+            self.scanner.finished_sequences() >= sequences && !self.scanner.is_within_json();
+        self.format != BodyFormat::Other && !self.has_ended && !has_finished
     }
 
     /// Returns the oldest event that was not returned yet.
@@ -541,6 +553,75 @@ mod tests {
                 expected,
                 "{body}"
             );
+        }
+    }
+
+    #[test]
+    fn stream_is_cut_until_its_last_event_or_all_finish_reasons_have_arrived() {
+        let choice = |reason| format!(r#"data: {{"choices":[{{"finish_reason":{reason}}}]}}"#);
+        let (open, finished) = (choice("null"), choice(r#""stop""#));
+        for (events, sequences, is_cut) in [
+            (vec![], 1, true),
+            (vec![open.as_str()], 1, true),
+            (vec![&choice(r#""""#)], 1, true),
+            (
+                vec![r#"data: {"choices":[{"text":"\"finish_reason\":\"stop\""}]}"#],
+                1,
+                true,
+            ),
+            (
+                vec![r#"data: {"choices":[{"delta":{"finish_reason":"stop"}}]}"#],
+                1,
+                true,
+            ),
+            (
+                vec![r#"data: {"choices":[{"finish_reason":"stop","stop_reason":"a"}]}"#],
+                2,
+                true,
+            ),
+            (
+                vec![r#"data: {"meta_info":{"finish_reason":null}}"#],
+                1,
+                true,
+            ),
+            (
+                vec![r#"data: {"choices":[{"finish_reason":"stop","te"#],
+                1,
+                true,
+            ),
+            (
+                vec!["event: response.completed\ndata: {\"response\":{"],
+                1,
+                true,
+            ),
+            (vec![&open, &finished], 1, false),
+            (vec![&finished, &open, &finished], 2, false),
+            (
+                vec![r#"data: {"choices": [{"finish_reason": "length"}]}"#],
+                1,
+                false,
+            ),
+            (
+                vec![r#"data: {"meta_info":{"finish_reason":{"type":"stop"}}}"#],
+                1,
+                false,
+            ),
+            (
+                vec![r#"data: {"delta":{"stop_reason":"end_turn"}}"#],
+                1,
+                false,
+            ),
+            (vec![&open, "data: [DONE]"], 2, false),
+            (vec![r#"{"choices": []}"#], 1, false),
+        ] {
+            let body = events.join("\n\n");
+            for size in [1, 7, 1000] {
+                let mut reader = ResponseReader::default();
+                let pieces = body.as_bytes().chunks(size);
+                pieces.for_each(|piece| reader.read(piece));
+                reader.finish();
+                assert_eq!(reader.is_cut(sequences), is_cut, "{size}: {body}");
+            }
         }
     }
 }

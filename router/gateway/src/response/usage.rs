@@ -1,5 +1,5 @@
-//! Extracts the token counts and the error status from a response of any API, as it arrives in
-//! chunks.
+//! Extracts the token counts, the finish reasons and the error status from a response of any API,
+//! as it arrives in chunks.
 //!
 //! Searching for a key's name is not enough. The counts may precede megabytes of log probabilities,
 //! and a response may contain JSON written by a client or the model: an echoed tool, or the input
@@ -11,6 +11,7 @@
 //! {"message": {"usage": {..}}}     `message_start`
 //! {"response": {"usage": {..}}}    the last event of Responses
 //! {"meta_info": {..}}              SGLang's /generate, also as the items of a list
+//! {"choices": [{"finish_reason": ..}]}   also within `meta_info`, and as `delta.stop_reason`
 //! {"error": {"code": .., "type": ..}}   also within `response`; SGLang has both fields at the top
 //! ```
 //!
@@ -45,8 +46,13 @@ use memchr::{memchr, memchr3};
 
 /// Maximum bytes of a string that are kept for comparison. No key of interest is longer.
 const MAX_KEY_BYTES: usize = 32;
-/// Every object with token counts is the value of one of these keys.
-static USAGE_KEYS: [Needle; 2] = [Needle::new(r#"usage""#), Needle::new(r#"meta_info""#)];
+/// Every event with token counts or a finish reason contains one of these texts.
+static MARKERS: [Needle; 4] = [
+    Needle::new(r#"usage""#),
+    Needle::new(r#"meta_info""#),
+    Needle::new(r#"_reason":""#),
+    Needle::new(r#"_reason": ""#),
+];
 
 /// A JSON object or list on the path to the token counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +69,11 @@ enum Container {
     /// The breakdown of the prompt tokens within a usage object.
     Details,
     Error,
+    /// The list `choices`.
+    Choices,
+    Choice,
+    /// The `delta` object in an event of the Messages API.
+    Delta,
 }
 
 /// The meaning of the last string, assuming that it is an object key.
@@ -74,6 +85,8 @@ enum Key {
     Counts(Count),
     /// A key whose value is the status or the type of an error.
     ErrorCode,
+    /// A key whose value is null until its sequence has ended.
+    FinishReason,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,6 +141,7 @@ pub(super) struct UsageScanner {
     open: UsageCounts,
     found: UsageCounts,
     has_last_response: bool,
+    finished_sequences: u32,
     /// The `code` of the last error, and the usual status for its type.
     error_code: Option<StatusCode>,
     error_type: Option<StatusCode>,
@@ -135,7 +149,7 @@ pub(super) struct UsageScanner {
 
 impl Key {
     fn classify(text: &[u8], container: Container) -> Self {
-        use Container::{Details, Error, Message, Response, Root, Usage};
+        use Container::{Choice, Choices, Delta, Details, Error, Message, Response, Root, Usage};
         match (container, text) {
             (Root, b"message") => Self::Opens(Message),
             (Root, b"response") => Self::Opens(Response),
@@ -147,6 +161,9 @@ impl Key {
             (Usage, b"cache_creation_input_tokens") => Self::Counts(Count::CacheCreation),
             (Usage, b"completion_tokens" | b"output_tokens") => Self::Counts(Count::Output),
             (Root | Response, b"error") => Self::Opens(Error),
+            (Root, b"choices") => Self::Opens(Choices),
+            (Root, b"delta") => Self::Opens(Delta),
+            (Choice | Usage, b"finish_reason") | (Delta, b"stop_reason") => Self::FinishReason,
             (Root | Error, b"code" | b"type") => Self::ErrorCode,
             _ => Self::Other,
         }
@@ -186,10 +203,10 @@ impl UsageCounts {
 }
 
 impl UsageScanner {
-    /// Returns true if a complete event contains no counts, and so need not be scanned. This holds
+    /// Returns true if a complete event has neither counts nor a finish reason, and so need not be scanned. This holds
     /// for nearly all events of a stream.
     pub(super) fn may_skip(&self, event: &[u8]) -> bool {
-        self.position == ScanPosition::LineStart && !USAGE_KEYS.iter().any(|key| key.is_in(event))
+        self.position == ScanPosition::LineStart && !MARKERS.iter().any(|text| text.is_in(event))
     }
 
     /// Returns the status of the error seen since the last call, or 500 if the error indicated
@@ -238,6 +255,16 @@ impl UsageScanner {
         self.has_last_response
     }
 
+    /// Returns the number of finish reasons so far.
+    pub(super) fn finished_sequences(&self) -> u32 {
+        self.finished_sequences
+    }
+
+    /// Returns true if the last JSON text is incomplete.
+    pub(super) fn is_within_json(&self) -> bool {
+        !self.path.is_empty()
+    }
+
     /// Skips to the end of a comment line. Returns the number of bytes consumed.
     fn read_comment(&mut self, bytes: &[u8]) -> usize {
         let Some(end) = memchr(b'\n', bytes) else {
@@ -259,6 +286,11 @@ impl UsageScanner {
                 self.position = ScanPosition::Structure;
                 if self.key == Key::ErrorCode {
                     self.error_type = status_of_type(&self.text).or(self.error_type);
+                    self.key = Key::Other;
+                } else if self.key == Key::FinishReason {
+                    if !self.text.is_empty() {
+                        self.record_finish();
+                    }
                     self.key = Key::Other;
                 } else if let (0, Some(container)) = (self.skipped, self.path.last()) {
                     self.key = Key::classify(&self.text, *container);
@@ -300,8 +332,14 @@ impl UsageScanner {
                 self.text.clear();
                 self.position = ScanPosition::Text;
             }
-            b'{' => self.open(self.next_object()),
-            b'[' => self.open(self.path.is_empty().then_some(Container::Batch)),
+            b'{' => {
+                // SGLang's `/generate` has an object as the reason.
+                if self.key == Key::FinishReason {
+                    self.record_finish();
+                }
+                self.open(self.next_object());
+            }
+            b'[' => self.open(self.next_list()),
             b'}' | b']' => self.close(),
             _ => self.end_value(),
         }
@@ -330,9 +368,22 @@ impl UsageScanner {
         match (self.path.last(), self.key) {
             _ if self.skipped > 0 => None,
             (None | Some(Container::Batch), _) => Some(Container::Root),
+            (Some(Container::Choices), _) => Some(Container::Choice),
             (_, Key::Opens(container)) => Some(container),
             _ => None,
         }
+    }
+
+    /// Like [`Self::next_object`], for a list.
+    fn next_list(&self) -> Option<Container> {
+        if self.path.is_empty() {
+            return Some(Container::Batch);
+        }
+        (self.key == Key::Opens(Container::Choices)).then_some(Container::Choices)
+    }
+
+    fn record_finish(&mut self) {
+        self.finished_sequences = self.finished_sequences.saturating_add(1);
     }
 
     fn open(&mut self, container: Option<Container>) {

@@ -1,9 +1,10 @@
-//! Buffers server-sent events until they are complete, and formats each API's error event.
+//! Buffers server-sent events until they are complete.
 
 use axum::body::Bytes;
 use axum::http::{HeaderMap, header};
-use kvindex_engines::Api;
-use serde_json::{Value, json};
+use serde_json::Value;
+
+use crate::response::ErrorForm;
 
 /// Maximum size of a buffered event. The last event of the Responses API repeats the whole output,
 /// and 128,000 tokens take about 500 KiB.
@@ -17,59 +18,6 @@ pub(super) fn is_event_stream(headers: &HeaderMap) -> bool {
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
     media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("text/event-stream"))
         && encodings.all(|name| name.as_bytes().eq_ignore_ascii_case(b"identity"))
-}
-
-/// The form in which a client expects an error within a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ErrorForm {
-    /// The format of chat and completions, which the engines' other streams also use.
-    Chat,
-    Responses,
-    Messages,
-}
-
-impl ErrorForm {
-    pub(super) fn from_path(path: &str) -> Self {
-        // Match by prefix, because a stored response can be streamed too.
-        if path.starts_with(Api::Responses.path()) {
-            Self::Responses
-        } else if path.starts_with(Api::Messages.path()) {
-            Self::Messages
-        } else {
-            Self::Chat
-        }
-    }
-
-    /// Formats `error`, an object with a `message`, as an event. `earlier_events` is the number of
-    /// events already in the stream.
-    pub(super) fn event(self, error: &Value, earlier_events: u64) -> String {
-        let message = &error["message"];
-        let kind = error["type"].as_str().unwrap_or("server_error");
-        match self {
-            Self::Chat => format!("data: {}\n\n", json!({"error": error})),
-            Self::Responses => {
-                // The Responses API does not define the `error` field. Add it anyway, because
-                // OpenAI's client raises an exception only if it is present.
-                let data = json!({
-                    "type": "error",
-                    "code": kind,
-                    "message": message,
-                    "param": null,
-                    "sequence_number": earlier_events,
-                    "error": error,
-                });
-                format!("event: error\ndata: {data}\n\n")
-            }
-            Self::Messages => {
-                let kind = match kind {
-                    "server_error" => "api_error",
-                    other => other,
-                };
-                let data = json!({"type": "error", "error": {"type": kind, "message": message}});
-                format!("event: error\ndata: {data}\n\n")
-            }
-        }
-    }
 }
 
 /// Buffers each event until it is complete. A client that receives a partial event fails to parse
@@ -134,6 +82,7 @@ mod tests {
     use super::*;
 
     use crate::response::ResponseReader;
+    use serde_json::json;
 
     fn push_in_pieces(
         (buffer, reader): &mut (EventBuffer, ResponseReader),

@@ -19,8 +19,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::events::{ErrorForm, is_event_stream};
+use super::events::is_event_stream;
 use super::relay::break_off;
+use crate::response::ErrorForm;
 
 /// An empty SSE comment.
 const COMMENT: &str = ":\n\n";

@@ -40,12 +40,12 @@ use crate::pipeline::{
 };
 use crate::records::{REQUEST_ID, RequestRecord};
 use crate::refusal::{Refusal, RefusalReason};
+use crate::response::ErrorForm;
 use crate::server::{CONNECTION_BYTES, Server};
 use crate::serving::{ServeError, serve_until_failure};
 use crate::status::admin_server;
 use crate::tls::ServingTls;
 pub use cors::{AllowedOrigins, InvalidOrigins};
-use events::ErrorForm;
 use forward::{headers_for_engine, insert};
 use keep_alive::KeepAlive;
 use readiness::Readiness;

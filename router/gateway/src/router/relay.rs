@@ -15,8 +15,8 @@
 //! - An event of more than 1 MiB passes in parts, and so does any incomplete event while the memory
 //!   budget is exceeded. If it is cut, the client gets that part before the error event.
 //! - A response that is compressed or not streamed gets no error event. It is only aborted.
-//! - A body that ends in order counts as complete, also without `data: [DONE]`. So a proxy in front
-//!   of an engine can hide the engine's death, for example if it calls the engine with HTTP/1.0.
+//! - A body that ends in order counts as complete, unless it is a stream of a known API without its
+//!   last event and its finish reasons.
 
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::response::Response;
@@ -25,12 +25,13 @@ use kvindex_resilience::Failure;
 use std::io;
 use std::sync::Arc;
 
-use super::events::{ErrorForm, EventBuffer, is_event_stream};
+use super::events::{EventBuffer, is_event_stream};
 use crate::budget::Lease;
 use crate::fleet::AwaitedParty;
 use crate::pipeline::InFlight;
 use crate::records::RequestEnd;
-use crate::refusal::{Refusal, RefusalReason};
+use crate::refusal::Refusal;
+use crate::response::ErrorForm;
 
 /// A response on its way from an engine to the client.
 struct Relay {
@@ -85,9 +86,9 @@ impl RelayState {
             };
             let (bytes, state) = match relay.read().await {
                 Ok(Some(piece)) => (relay.pass(piece), Self::Passing(relay)),
-                Ok(None) => (relay.finish(), Self::Ended),
+                Ok(None) => relay.finish(),
                 // Ignore an error after the last event, because the response is complete.
-                Err(_) if relay.flight.has_last_event() => (relay.finish(), Self::Ended),
+                Err(_) if relay.flight.has_last_event() => relay.finish(),
                 Err(cause) => (relay.interrupt(cause), Self::BreakingOff),
             };
             if !bytes.is_empty() {
@@ -131,11 +132,13 @@ impl Relay {
         passing
     }
 
-    /// Returns the last bytes of a complete response.
-    fn finish(&mut self) -> Bytes {
-        self.flight.complete();
+    /// Returns the last bytes of a body that the engine has ended, and what follows them.
+    fn finish(&mut self) -> (Bytes, RelayState) {
+        if let Err(cause) = self.flight.complete() {
+            return (self.interrupt(cause), RelayState::BreakingOff);
+        }
         let rest = self.events.as_mut().map(EventBuffer::take_rest);
-        rest.unwrap_or_default()
+        (rest.unwrap_or_default(), RelayState::Ended)
     }
 
     /// Returns the last bytes of an incomplete response: an error event, if the body can have one.
@@ -144,12 +147,7 @@ impl Relay {
         let Some(events) = &self.events else {
             return Bytes::new();
         };
-        let what = match cause {
-            Failure::Left => "the engine stopped generating",
-            _ => "the connection to the engine broke",
-        };
-        let message = format!("{what} before the answer was complete; send the request again");
-        let body = Refusal::new(RefusalReason::EngineFailed, message).body();
+        let body = Refusal::incomplete_answer(cause).body();
         events.error_event(
             self.error_form,
             &body["error"],

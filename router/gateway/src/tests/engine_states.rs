@@ -2,13 +2,14 @@
 
 use futures_util::future::join_all;
 use kvindex_client::v1;
-use kvindex_testkit::engine::StatusCode;
+use kvindex_testkit::engine::{Json, ScriptedEngine, StatusCode};
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestNode, config};
+use serde_json::json;
 use std::future::ready;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::rig::{FRONTS, Rig, gateway_options};
+use super::rig::{FRONTS, Front, Rig, gateway_options};
 use super::worker::Worker;
 
 const ASLEEP: &str = r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#;
@@ -123,4 +124,31 @@ async fn front_reads_the_metrics_that_are_refused_to_the_node() {
         }
     };
     join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn front_reads_the_metrics_port_of_sglang_and_does_not_eject_for_it() {
+    let mut rig = Rig::start(Front::Router, gateway_options()).await;
+    let mut metrics = ScriptedEngine::without_routes();
+    let port = metrics.address().port();
+    let info = json!({"page_size": 16, "enable_metrics": true, "metrics_server_port": port});
+    let engine = &rig.engines[0].engine;
+    engine.answer("/server_info", Json(info));
+    engine.answer("/v1/models", Json(json!({"data": [{"id": "m"}]})));
+    metrics.answer("/metrics", "sglang:num_queue_reqs 3");
+    let wait_for_load = async |rig: &Rig, expected: u64| {
+        wait::until("the router has the load", async || {
+            let engines = rig.fleet.all();
+            let loads = engines.iter().map(|it| it.state.waiting_requests());
+            wait::equal(loads.sum::<u64>(), expected)
+        })
+        .await;
+    };
+    wait_for_load(&rig, 3).await;
+    rig.index.take().unwrap().stop().await;
+    metrics.answer("/metrics", "sglang:num_queue_reqs 7");
+    wait_for_load(&rig, 7).await;
+    metrics.stop_http();
+    wait_for_load(&rig, 0).await;
+    assert_eq!(rig.condition(&rig.engines[0]), "ready");
 }

@@ -161,6 +161,7 @@ impl GatewayConnection {
             body: reply.text().into(),
             end_of_stream: true,
         })));
+        let mut passed = Vec::new();
         loop {
             match call.next().await.unwrap() {
                 FromPicker::ResponseHeaders(added) => {
@@ -168,7 +169,15 @@ impl GatewayConnection {
                         .headers
                         .extend(set_headers(added).into_iter().map(parse_header));
                 }
-                FromPicker::ResponseBody(_) => return reply,
+                FromPicker::ResponseBody(part) => {
+                    let mutation = part.response.unwrap().body_mutation.unwrap();
+                    let piece = mutation.streamed_response.unwrap();
+                    passed.extend_from_slice(&piece.body);
+                    if piece.end_of_stream {
+                        reply.body = passed.into();
+                        return reply;
+                    }
+                }
                 _ => {}
             }
         }

@@ -3,6 +3,7 @@
 
 mod access_log;
 mod admission;
+mod broken_streams;
 mod candidates;
 mod endings;
 mod engine_certificates;

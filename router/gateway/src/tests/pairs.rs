@@ -431,3 +431,31 @@ async fn picker_names_only_a_prefill_engine_with_equal_weights() {
     let new = add_with_weights(&rig, "prefill", KvConnector::Nixl, "v2").await;
     assert_eq!(named_prefill().await, Some(new.address().to_string()));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engines_with_an_adapter_from_other_paths_form_no_pair_with_or_without_a_node() {
+    let mut rig = start_router(Rules::default()).await;
+    let mut engines = Vec::new();
+    for (role, path) in [("prefill", "/old"), ("prefill", "/new"), ("decode", "/new")] {
+        let engine = add(&rig, role, KvConnector::Nixl).await;
+        let adapter = json!({"id": "sql", "parent": "m", "root": path});
+        engine.answer("/v1/models", Json(json!({"data": [{"id": "m"}, adapter]})));
+        engines.push(engine);
+    }
+    wait::until("the router has the adapters", async || {
+        let all = rig.fleet.all();
+        all.iter().all(|engine| engine.model.has_adapter("sql"))
+    })
+    .await;
+    let mut for_adapter = request();
+    for_adapter["model"] = "sql".into();
+    for number in 0..12 {
+        if number == 6 {
+            rig.index.take().unwrap().stop().await;
+        }
+        for_adapter["prompt"][0] = number.into();
+        let reply = rig.post(KEY, &for_adapter).await;
+        let plan = pair_plan(&engines[1], &engines[2]);
+        assert_eq!(reply.header("x-kvindex-plan"), plan);
+    }
+}

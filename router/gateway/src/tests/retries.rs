@@ -327,3 +327,45 @@ async fn answer_that_is_not_streamed_has_no_deadline_while_its_engine_makes_step
     };
     join_all(FRONTS.map(run)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_does_not_generate_gets_no_completion() {
+    let run = async |(front, path): (Front, &str)| {
+        let rig = Rig::start(front, gateway_options()).await;
+        for worker in &rig.engines {
+            worker.engine.answer(path, r#"{"is_generation": false}"#);
+            worker.fail_prompts(500, "");
+        }
+        rig.post_to("/v1/embeddings", &[], &prompt("a")).await;
+        // A probe that was not served ends with this call.
+        wait::until("a probe has ended", async || {
+            let mut engines = rig.engines.iter();
+            engines.any(|worker| !worker.engine.requests_to("/health").is_empty())
+        })
+        .await;
+        for worker in &rig.engines {
+            assert!(worker.engine.requests_to(PATH).is_empty(), "{front:?}");
+        }
+    };
+    let paths = ["/model_info", "/get_model_info"];
+    let cases = FRONTS.map(|front| paths.map(|path| (front, path)));
+    join_all(cases.into_iter().flatten().map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_fails_probes_gets_a_trial_unless_its_core_is_dead() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    let (dead, alive) = (&rig.engines[0], &rig.engines[1]);
+    dead.engine
+        .answer("/health", StatusCode::SERVICE_UNAVAILABLE);
+    for worker in &rig.engines {
+        worker.fail_prompts(500, "");
+    }
+    rig.post(KEY, &prompt("a")).await;
+    wait::until("both engines have had several probes", async || {
+        let probes = dead.prompts().into_iter().filter(is_probe);
+        probes.count() >= 4 && rig.condition(alive) == "half_open"
+    })
+    .await;
+    assert_eq!(rig.condition(dead), "errors");
+}

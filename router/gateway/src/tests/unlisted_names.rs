@@ -1,10 +1,13 @@
-//! A model never answers a request that names another one.
+//! A model never answers a request that may mean another one.
 
 use futures_util::future::join_all;
 use kvindex_client::v1;
+use kvindex_core::command::GapPolicy;
+use kvindex_engines::workers::RawWorker;
 use kvindex_engines::{MAX_MODEL_BYTES, UnlistedNames};
 use kvindex_testkit::engine::{Json, OTHER_PATHS, StatusCode};
 use kvindex_testkit::wait;
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
 use super::rig::{ENGINE, FRONTS, Front, PATH, Rig, gateway_options};
@@ -81,21 +84,78 @@ async fn mixed_fleet_sends_an_unlisted_name_to_vllm_and_default_to_sglang() {
     join_all(FRONTS.map(run)).await;
 }
 
+/// Adds an engine of the model `big` to a fleet with one engine.
+async fn add_second_model(rig: &Rig) -> Worker {
+    let big = Worker::start();
+    let cards = json!({"data": [{"id": "big"}]});
+    big.engine.answer("/v1/models", Json(cards));
+    let worker = v1::RegisterRequest {
+        worker_id: "big".into(),
+        address: Some(big.address.clone()),
+        model: "big".into(),
+        ..Default::default()
+    };
+    rig.client.register(worker).await.unwrap();
+    wait_for_lists(rig, 2).await;
+    big
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_without_a_name_is_refused_on_each_route_while_a_second_model_exists() {
+    let run = async |front| {
+        let rig = rig_with_owners(front, gateway_options(), &["sglang"]).await;
+        let mut big = add_second_model(&rig).await;
+        big.engine.stop_http();
+        wait::until("the engine is down", async || {
+            rig.condition(&big) == "unreachable"
+        })
+        .await;
+        rig.engines[0].engine.answer(OTHER_PATHS, "{}");
+        for request in [
+            json!({"prompt": "a"}),
+            json!({"model": null}),
+            request_for(""),
+        ] {
+            for route in paths::posted() {
+                let path = route.replace("{id}", "resp_1");
+                let reply = rig.post_to(&path, &[], &request).await;
+                let is_refused = reply.status == 400 && reply.text().contains("big, m");
+                assert_eq!(is_refused, path == route, "{front:?}, {path}: {reply:?}");
+            }
+        }
+        rig.client.unregister("big").await.unwrap();
+        wait_for_lists(&rig, 1).await;
+        assert_eq!(status_for(&rig, "").await, 200, "{front:?}");
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_without_a_name_waits_for_the_model_of_a_listed_engine() {
+    let mut rig = rig_with_owners(Front::Router, gateway_options(), &["sglang"]).await;
+    let loading = Worker::start();
+    let port = rig.index.take().unwrap().stop().await;
+    let listed = RawWorker {
+        address: Some(loading.address.clone()),
+        ..RawWorker::default()
+    };
+    let listed = listed.check(GapPolicy::Purge).unwrap();
+    let with_engine = config(|config| config.workers = vec![listed]);
+    let _node = TestNode::start_on(&port, with_engine).await.unwrap();
+    wait::until("the router awaits the engine", async || {
+        rig.fleet.refusal_while_loading().is_some()
+    })
+    .await;
+    for (name, status) in [("", 503), ("default", 503), ("m", 200)] {
+        assert_eq!(status_for(&rig, name).await, status, "{name}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn model_that_is_drained_or_has_left_is_not_replaced() {
     let run = async |front| {
         let rig = rig_with_owners(front, gateway_options(), &["sglang"]).await;
-        let big = Worker::start();
-        let cards = json!({"data": [{"id": "big"}]});
-        big.engine.answer("/v1/models", Json(cards));
-        let worker = v1::RegisterRequest {
-            worker_id: "big".into(),
-            address: Some(big.address.clone()),
-            model: "big".into(),
-            ..Default::default()
-        };
-        rig.client.register(worker).await.unwrap();
-        wait_for_lists(&rig, 2).await;
+        let big = add_second_model(&rig).await;
         assert_eq!(status_for(&rig, "big").await, 200, "{front:?}");
 
         rig.client.drain("big").await.unwrap();
@@ -127,26 +187,30 @@ async fn option_lets_a_single_model_answer_to_any_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn engine_that_returns_with_another_model_stays_out_unless_its_list_is_unreadable() {
+async fn engine_that_returns_gets_no_request_until_it_lists_its_model() {
     let run = async |front| {
         let mut rig = rig_with_owners(front, gateway_options(), &["sglang"]).await;
         // Without a node, the front keeps the old names.
         rig.index.take().unwrap().stop().await;
         let worker = &rig.engines[0];
         let engine = rig.fleet.all().remove(0);
-        let with_further_name = json!({"data": [{"id": "m"}, {"id": "alias"}, {"id": "new"}]});
-        for status in [StatusCode::OK, StatusCode::UNAUTHORIZED] {
-            let other = json!({"data": [{"id": "other", "owned_by": "sglang"}]});
-            worker.engine.answer("/v1/models", Json(other));
-            wait::until("the front has read the other list", async || {
+        let own = json!({"data": [{"id": "m"}, {"id": "alias"}, {"id": "new"}]});
+        let other = json!({"data": [{"id": "other", "owned_by": "sglang"}]});
+        for status in [
+            StatusCode::OK,
+            StatusCode::UNAUTHORIZED,
+            StatusCode::SERVICE_UNAVAILABLE,
+        ] {
+            let answer = (status, Json(other.clone()));
+            worker.engine.answer("/v1/models", answer);
+            wait::until("the front has asked for the list", async || {
                 rig.fleet.supervisor.record_unreachable(&engine.state);
                 engine.state.has_other_model()
             })
             .await;
-            assert_eq!(status_for(&rig, "m").await, 503, "{front:?}");
+            assert_eq!(status_for(&rig, "m").await, 503, "{front:?}, {status}");
 
-            let answer = (status, Json(with_further_name.clone()));
-            worker.engine.answer("/v1/models", answer);
+            worker.engine.answer("/v1/models", Json(own.clone()));
             wait::until("the engine is readmitted", async || {
                 rig.condition(worker) != "unreachable"
             })
@@ -155,4 +219,32 @@ async fn engine_that_returns_with_another_model_stays_out_unless_its_list_is_unr
         }
     };
     join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_confirms_the_list_of_a_returned_engine_if_only_it_has_the_key() {
+    let key_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&key_file, "key").unwrap();
+    let mut rig = rig_with_owners(Front::Router, gateway_options(), &["sglang"]).await;
+    let port = rig.index.take().unwrap().stop().await;
+    let worker = &rig.engines[0];
+    worker.engine.require_key("key");
+    let engine = rig.fleet.all().remove(0);
+    wait::until("the router is refused the list", async || {
+        rig.fleet.supervisor.record_unreachable(&engine.state);
+        engine.state.has_other_model()
+    })
+    .await;
+
+    let with_key = config(|config| config.engine_key_file = Some(key_file.path().into()));
+    let _node = TestNode::start_on(&port, with_key).await.unwrap();
+    wait::until("the router reaches the new node", async || {
+        rig.fleet.refresh().await
+    })
+    .await;
+    rig.register(worker).await;
+    wait::until("the engine is readmitted", async || {
+        rig.condition(worker) != "unreachable"
+    })
+    .await;
 }

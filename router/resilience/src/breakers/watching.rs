@@ -16,7 +16,7 @@ use super::{Action, Breakers};
 use crate::breaker::{Breaker, PeerGroup};
 use crate::errors::Evidence;
 use crate::silence::Silence;
-use crate::{Condition, EjectionReason, EngineKey, Observation, Probe, TICK};
+use crate::{Condition, EjectionReason, EngineKey, MetricsView, Observation, Probe, TICK};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ impl Breakers {
                 observe(breaker, observation, elapsed);
                 breaker.answering_since = answering_since(now, breaker.worked_at, observation);
             });
+            self.watch_ranks(now, observation, elapsed);
         }
         let mut companies = BTreeMap::new();
         for observation in engines {
@@ -122,6 +123,25 @@ impl Breakers {
                 breaker.offer_trial(now, &rules);
             }
         });
+    }
+
+    fn watch_ranks(&mut self, now: Duration, engine: &Observation<'_>, elapsed: Duration) {
+        let Some(breaker) = self.engines.get_mut(&engine.engine) else {
+            return;
+        };
+        if engine.metrics != MetricsView::ShowsWork {
+            breaker.rank_silences.clear();
+            return;
+        }
+        let last_work = engine.ranks.iter().filter_map(|work| work.worked_at).max();
+        let is_working = last_work.is_some_and(|worked_at| now < worked_at + WITNESS_TIME);
+        for &work in engine.ranks {
+            let has_witness = is_working && work.worked_at < last_work;
+            let silence = breaker.rank_silences.entry(work.rank).or_default();
+            let hang = silence.pass(elapsed, work, engine, has_witness, &self.rules);
+            let action = hang.map(|hang| Action::Hangs(engine.engine, hang));
+            self.actions.extend(action);
+        }
     }
 
     fn errors_show_fault(&self, now: Duration, engine: EngineKey) -> bool {

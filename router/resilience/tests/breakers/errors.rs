@@ -30,6 +30,7 @@ fn errors_until_ejection(rig: &mut Rig, mut fail: impl FnMut(&mut Rig)) -> Optio
 fn probe_decides_how_many_confirmed_errors_eject() {
     for (probe, expected) in [
         (Probe::Failed, Some(1)),
+        (Probe::Erred, Some(1)),
         (Probe::NotListening, Some(1)),
         (Probe::Served, Some(3)),
         (Probe::Rejected, Some(3)),
@@ -317,5 +318,28 @@ fn mistakes_of_clients_take_no_retry_away_from_a_crash() {
                 breakers.pay(&history, &targets);
             }
         }
+    }
+}
+
+#[test]
+fn ejected_engine_gets_trials_with_a_backoff_only_if_it_answers_probes() {
+    for probe in [Probe::Failed, Probe::NotListening, Probe::TimedOut] {
+        let mut rig = Rig::new(2);
+        rig.engines[0].probe = Probe::Erred;
+        rig.send(USER, 0, first_engine_fails);
+        let gets_trial = |rig: &Rig| rig.condition(0) == "half_open";
+        let pauses = [(); 7].map(|()| {
+            let pause = rig.seconds_until(gets_trial);
+            rig.send(USER, 0, first_engine_fails);
+            pause
+        });
+        assert_eq!(pauses, [1, 1, 3, 7, 15, 30, 30].map(Some));
+        rig.seconds_until(gets_trial).unwrap();
+        rig.serve(USER, 0);
+        assert_eq!(rig.condition(0), "ready");
+
+        rig.send(USER, 0, first_engine_fails);
+        rig.engines[0].probe = probe;
+        assert_eq!(rig.seconds_until(gets_trial), None, "{probe:?}");
     }
 }

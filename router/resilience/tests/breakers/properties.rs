@@ -16,7 +16,8 @@ const FAILURES: [Failure; 7] = [
     Failure::Left,
     Failure::TimedOut,
 ];
-const PROBES: [Probe; 6] = [
+const PROBES: [Probe; 7] = [
+    Probe::Erred,
     Probe::Served,
     Probe::Rejected,
     Probe::Refused,

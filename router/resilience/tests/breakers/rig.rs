@@ -2,8 +2,8 @@
 
 use kvindex_resilience::{
     Action, Attempt, AttemptWork, Blame, Breakers, Condition, EngineKey, Failure, GroupId, History,
-    MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Probe, ResponseForm, Rules,
-    TICK, Verdict,
+    MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Probe, RankWork, ResponseForm,
+    Rules, TICK, Verdict,
 };
 use kvindex_scheduler::{EngineRole, FlowId};
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub(crate) struct Engine {
     /// Whether it works in each tick.
     pub(crate) works: bool,
     pub(crate) metrics: MetricsView,
+    /// The ranks with step counters of their own, and whether each works in each tick.
+    pub(crate) ranks: Vec<(RankWork, bool)>,
     pub(crate) open: Vec<OpenAttempt>,
     /// The verdict for each open attempt in the last tick. Empty if the engine did not hang.
     pub(crate) verdicts: Vec<Verdict>,
@@ -62,6 +64,7 @@ impl Rig {
             probe_ends_at: None,
             works: false,
             metrics: MetricsView::ShowsWork,
+            ranks: Vec::new(),
             open: Vec::new(),
             verdicts: Vec::new(),
             ejections: 0,
@@ -181,13 +184,20 @@ impl Rig {
         let now = self.now;
         for engine in &mut self.engines {
             engine.verdicts.clear();
+            for (work, _) in engine.ranks.iter_mut().filter(|(_, works)| *works) {
+                work.worked_at = Some(now);
+            }
             let has_ended =
                 |ends_at: &mut Duration| *ends_at <= now || engine.probe != Probe::TimedOut;
             if engine.probe_ends_at.take_if(has_ended).is_some() {
                 self.breakers.probed(now, engine.key, engine.probe);
             }
         }
-        let observations = self.engines.iter().map(|engine| Observation {
+        let rank_work = |engine: &Engine| engine.ranks.iter().map(|(work, _)| *work).collect();
+        let ranks: Vec<Vec<_>> = self.engines.iter().map(rank_work).collect();
+        let engines = self.engines.iter().zip(&ranks);
+        let observations = engines.map(|(engine, ranks)| Observation {
+            ranks,
             engine: engine.key,
             worked_at: engine.works.then_some(now),
             metrics: engine.metrics,

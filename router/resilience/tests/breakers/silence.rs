@@ -4,7 +4,9 @@ use crate::rig::{GROUP, Rig, USER, failed};
 use kvindex_resilience::MetricsView::{HidesWork, Missing, ShowsWork};
 use kvindex_resilience::ResponseForm::{Streamed, Whole};
 use kvindex_resilience::Verdict::{EndWithError, Leave, Stay};
-use kvindex_resilience::{Blame, Failure, GroupId, OpenAttempt, Outcome, Presence, Probe};
+use kvindex_resilience::{
+    Blame, Failure, GroupId, OpenAttempt, Outcome, Presence, Probe, RankWork,
+};
 use kvindex_scheduler::EngineRole;
 use std::time::Duration;
 
@@ -427,4 +429,49 @@ fn retry_prefers_a_working_engine_to_a_paused_one() {
         .breakers
         .retry_targets(&history, Failure::Broken, &rig.keys());
     assert_eq!(targets.expect("one retry").engines, [rig.engines[1].key]);
+}
+
+/// Returns an engine whose two ranks have just worked, each with a begun and a waiting stream.
+fn rig_with_ranks() -> Rig {
+    let mut rig = Rig::new(2);
+    for rank in [0, 1] {
+        let worked_at = None;
+        let work = RankWork { rank, worked_at };
+        rig.engines[0].ranks.push((work, true));
+        for has_output in [true, false] {
+            let attempt = rig.open(0, Streamed);
+            attempt.rank = Some(rank);
+            attempt.has_output = has_output;
+        }
+    }
+    rig.resume(0);
+    rig.pass(1);
+    rig
+}
+
+#[test]
+fn streams_at_a_hung_rank_end_as_at_a_hung_engine() {
+    let mut rig = rig_with_ranks();
+    rig.engines[0].ranks[0].1 = false;
+    assert_eq!(rig.seconds_until(first_engine_hangs), Some(6));
+    assert_eq!(rig.engines[0].verdicts, [Stay, Leave, Stay, Stay]);
+    let seconds = rig.seconds_until(|rig| rig.engines[0].verdicts[0] != Stay);
+    assert_eq!(seconds, Some(296));
+    assert_eq!(rig.engines[0].verdicts, [EndWithError, Leave, Stay, Stay]);
+    assert_eq!(rig.condition(0), "ready");
+
+    rig.engines[0].ranks[0].1 = true;
+    rig.pass(1);
+    assert!(!first_engine_hangs(&rig));
+}
+
+#[test]
+fn rank_hangs_only_by_current_counters_and_beside_a_working_rank() {
+    for (second_works, metrics) in [(false, ShowsWork), (true, HidesWork), (true, Missing)] {
+        let mut rig = rig_with_ranks();
+        rig.engines[0].ranks[0].1 = false;
+        rig.engines[0].ranks[1].1 = second_works;
+        rig.engines[0].metrics = metrics;
+        assert_eq!(rig.seconds_until(first_engine_hangs), None, "{metrics:?}");
+    }
 }

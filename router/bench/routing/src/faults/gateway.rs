@@ -12,7 +12,7 @@ use kvindex_emulator::model::Stages;
 use kvindex_resilience::{
     Action, Attempt, AttemptWork, Blame, Breakers, Charge, Condition, EngineKey, Failure, GroupId,
     Hang, History, LoadShedder, MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT,
-    Presence, Probe, ResponseForm, RetryTargets, Rules, Verdict,
+    Presence, Probe, RankWork, ResponseForm, RetryTargets, Rules, Verdict,
 };
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
@@ -93,6 +93,8 @@ struct Sent {
 struct Watch {
     /// The step counter of each rank.
     steps: BTreeMap<usize, u64>,
+    /// The last work of each rank, if the engine has several and shows their steps.
+    rank_work: BTreeMap<usize, Duration>,
     worked_at: Option<Duration>,
     /// The open probe, and the end of its time.
     probe: Option<(Call, Duration)>,
@@ -258,6 +260,7 @@ impl Gateway {
                 blame: Blame::Own,
             },
             sent_at: network.time(),
+            rank: Some(rank as u32),
             ..OpenAttempt::default()
         };
         let accepted = self
@@ -389,6 +392,7 @@ impl Gateway {
         self.breakers
             .set_presence(now, self.keys[engine], Presence::Up);
         let ranks = network.case.ranks(engine);
+        let has_ranks = ranks.len() > 1;
         let counts_steps = network.has_metrics() && network.case.counts_steps;
         for rank in ranks {
             let server = &network.servers[rank];
@@ -412,6 +416,12 @@ impl Gateway {
             let steps_before = watch.steps.insert(rank, steps).unwrap_or(0);
             if steps != steps_before && shows_steps {
                 watch.worked_at = Some(now);
+            }
+            if counts_steps && has_ranks {
+                let worked_at = watch.rank_work.entry(rank).or_insert(now);
+                if steps != steps_before {
+                    *worked_at = now;
+                }
             }
         }
     }
@@ -545,7 +555,16 @@ impl Balancer for Gateway {
                 .all(|rank| network.servers[rank].requests() == 0);
             network.has_metrics() && (network.case.counts_steps || is_idle)
         };
+        let rank_work = |watch: &Watch| -> Vec<_> {
+            let work = |(rank, worked_at): (&usize, &Duration)| RankWork {
+                rank: *rank as u32,
+                worked_at: Some(*worked_at),
+            };
+            watch.rank_work.iter().map(work).collect()
+        };
+        let ranks: Vec<_> = self.watches.iter().map(rank_work).collect();
         let observe = |engine: usize| Observation {
+            ranks: &ranks[engine],
             engine: self.keys[engine],
             worked_at: self.watches[engine].worked_at,
             metrics: if shows_work(engine) {

@@ -14,7 +14,7 @@ use axum::http::StatusCode;
 use kvindex_client::internal::into_attempt;
 use kvindex_client::{Reservation, v1};
 use kvindex_engines::Api;
-use kvindex_resilience::{AttemptWork, Blame, Outcome};
+use kvindex_resilience::{AttemptWork, Blame, Failure, Outcome};
 use kvindex_scheduler::{Ending, FlowId, Placement, Plan, Request};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +32,8 @@ use crate::fleet::{
     Attempts, AwaitedParty, Effort, Engine, ResponseForm, ResponseKind, Supervisor, cached_tokens,
 };
 use crate::records::{RequestEnd, RequestRecord, StatusRules, TokenUsage};
-use crate::response::{ResponseEvent, ResponseReader, ResponseUsage};
+use crate::refusal::Refusal;
+use crate::response::{ErrorForm, ResponseEvent, ResponseReader, ResponseUsage};
 use stage::Stage;
 pub(crate) use transfers::PairHalf;
 use transfers::PullProgress;
@@ -55,6 +56,9 @@ pub(crate) struct InFlight {
     status_rules: StatusRules,
     /// The request's API. `None` for other routes, which a healthy engine may lack.
     api: Option<Api>,
+    /// The number of sequences that a stream must finish; `None` unless this process sees a stream
+    /// of a known API.
+    streamed_sequences: Option<u32>,
     /// The requested adapter, or a model name that no engine lists. Kept until the response status
     /// shows whether the engine serves it.
     requested_name: Option<RequestedName>,
@@ -201,6 +205,7 @@ impl InFlight {
         } else {
             None
         };
+        let is_known_stream = request.api.is_ok() && request.shows_tokens();
         let history = if is_rank_known {
             matched.history_match(route)
         } else {
@@ -215,6 +220,7 @@ impl InFlight {
             key: request.key,
             status_rules: request.status_rules,
             api: request.api.ok(),
+            streamed_sequences: is_known_stream.then_some(request.demand.sequences),
             requested_name: if status_verifies_name {
                 request.requested_name.clone()
             } else {
@@ -409,6 +415,7 @@ impl InFlight {
         }
         if let Some(stage) = self.stages.last() {
             stage.engine.state.record_output();
+            self.attempts.signals.record_output();
         }
     }
 
@@ -441,11 +448,28 @@ impl InFlight {
         self.end(RequestEnd::Unreported);
     }
 
-    /// Records that the whole response has arrived.
-    pub(crate) fn complete(&mut self) {
+    /// Records that the response's body has ended in order.
+    ///
+    /// # Errors
+    /// If a stream has ended before its answer, and without an error event. A proxy in front of an
+    /// engine may end it so when the engine dies.
+    pub(crate) fn complete(&mut self) -> Result<(), Failure> {
         self.response.finish();
         self.handle_events();
+        let is_cut = |sequences| self.response.is_cut(sequences);
+        if !self.has_ended && self.streamed_sequences.is_some_and(is_cut) {
+            self.end(RequestEnd::EngineFailed(Some(Failure::Broken)));
+            return Err(Failure::Broken);
+        }
         self.end(RequestEnd::Served);
+        Ok(())
+    }
+
+    /// Returns the error event for a stream that [`Self::complete`] has found to be cut.
+    pub(crate) fn cut_stream_event(&self) -> String {
+        let form = ErrorForm::from_path(self.api.map_or("", Api::path));
+        let body = Refusal::incomplete_answer(Failure::Broken).body();
+        form.event(&body["error"], self.response.event_count())
     }
 
     /// Ends the request. Only the first call has an effect, so a stream with an error event does

@@ -38,7 +38,7 @@ impl Stage {
     /// Records that the engine is called. Does nothing if the attempt is already open.
     pub(super) fn begin(&mut self, attempts: &Attempts) {
         if self.attempt.is_none() {
-            self.attempt = attempts.begin(&self.load, self.work);
+            self.attempt = attempts.begin(&self.load, self.work, self.rank);
         }
     }
 
