@@ -2028,6 +2028,9 @@ pub struct AwaitedWorker {
     /// Why the last attempt has failed, with the remedy if one is known.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
+    /// The configured model; empty if only the engine can name it.
+    #[prost(string, tag = "3")]
+    pub model: ::prost::alloc::string::String,
 }
 /// The last scrape of an engine's metrics, which the node that schedules its model takes up to once a second.
 #[cfg_attr(
@@ -2105,6 +2108,14 @@ pub struct RankGauges {
     /// The share of its KV cache that running sequences use, from 0 to 1; absent if the scrape lacks it.
     #[prost(double, optional, tag = "4")]
     pub kv_usage: ::core::option::Option<f64>,
+    /// Differs between two scrapes if the rank has computed anything in between; absent if the scrape lacks it.
+    #[prost(fixed64, optional, tag = "5")]
+    #[cfg_attr(
+        feature = "server",
+        serde(with = "crate::hex64::optional"),
+        schema(value_type = Option<crate::hex64::Hex64>)
+    )]
+    pub progress: ::core::option::Option<u64>,
 }
 /// The state from which a list of workers was read. Lists of one cluster are comparable shard by shard: one with a lower
 /// position may still have workers of that shard that were unregistered.
@@ -2452,7 +2463,7 @@ pub struct EngineProblem {
     derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema),
     serde(default)
 )]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Served {
     /// Names of the base model.
     #[prost(string, repeated, tag = "1")]
@@ -2469,6 +2480,18 @@ pub struct Served {
     /// The most tokens that a prompt and its answer may have together; 0 if the engine does not report it.
     #[prost(uint32, tag = "5")]
     pub max_model_len: u32,
+    /// The path of each adapter that the engine lists with one.
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub adapter_paths: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// With `with_engine_states`: milliseconds since the node last asked for these names and got them.
+    #[prost(uint64, optional, tag = "7")]
+    pub age_ms: ::core::option::Option<u64>,
+    /// The port of the engine's `/metrics`; 0 if that is the port of its API.
+    #[prost(uint32, tag = "8")]
+    pub metrics_port: u32,
 }
 /// One event stream of a worker.
 #[cfg_attr(
