@@ -14,6 +14,7 @@
 //! | [`ReadCounter`], [`threads_named`], [`abort_tcp`] | the limit on ZeroMQ's memory | no limit, and a warning |
 //! | [`set_ack_timeout`] | closing dead connections | slower, and a warning |
 //! | [`accept_delay`], [`accept_queue_len`] | closing stale connections under overload | they are served |
+//! | [`socket_user`] | refusing the changes of other local users | all are trusted, and a warning |
 //! | [`limit_unsent_bytes`] | heartbeats beside large messages | they wait longer |
 //! | [`control_group_limit`] | the default size of the index | the physical memory counts |
 //! | `process_usage`, with the feature `process-usage` | the metrics `process_*` | they are left out |
@@ -39,9 +40,10 @@ use std::time::Duration;
 #[cfg(feature = "process-usage")]
 pub use system::process_usage;
 pub use system::{
-    CAN_FLUSH_FILE_SYSTEM, CAN_MEASURE_SOCKETS, CAN_SET_ACK_TIMEOUT, ReadCounter, ThreadMemory,
-    abort_tcp, accept_delay, accept_queue_len, control_group_limit, flush_file_system,
-    limit_unsent_bytes, raise_open_file_limit, set_ack_timeout, threads_named,
+    CAN_FIND_SOCKET_USER, CAN_FLUSH_FILE_SYSTEM, CAN_MEASURE_SOCKETS, CAN_SET_ACK_TIMEOUT,
+    ReadCounter, ThreadMemory, abort_tcp, accept_delay, accept_queue_len, control_group_limit,
+    flush_file_system, limit_unsent_bytes, raise_open_file_limit, set_ack_timeout, socket_user,
+    threads_named,
 };
 
 /// The memory limit of a control group (cgroup).
@@ -51,6 +53,17 @@ pub struct ControlGroupLimit {
     pub bytes: u64,
     /// The file that contains the limit.
     pub file: PathBuf,
+}
+
+/// The user who has opened a socket of this machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SocketUser {
+    /// The user of this process, or root.
+    Trusted,
+    /// Any other user.
+    Other,
+    /// The socket is closed, or the kernel does not name its user.
+    Unknown,
 }
 
 /// The resources that this process uses. A value that cannot be read is `None`.

@@ -4,10 +4,11 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use socket2::SockRef;
 use std::fs::File;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use crate::ControlGroupLimit;
+use crate::{ControlGroupLimit, SocketUser};
 
 /// The soft limits of open files to try, in this order. macOS begins with 256 and reports no hard
 /// limit, but may refuse more than `kern.maxfilesperproc`. It always accepts its `OPEN_MAX`, which
@@ -19,6 +20,9 @@ pub const CAN_MEASURE_SOCKETS: bool = false;
 
 /// Whether [`set_ack_timeout`] works.
 pub const CAN_SET_ACK_TIMEOUT: bool = false;
+
+/// Whether [`socket_user`] distinguishes users.
+pub const CAN_FIND_SOCKET_USER: bool = false;
 
 /// Whether [`flush_file_system`] works. `sync` is no replacement, because it may return before the
 /// data is stored.
@@ -74,6 +78,12 @@ pub fn accept_delay(_connection: BorrowedFd<'_>) -> Option<Duration> {
 #[must_use]
 pub fn accept_queue_len(_listener: BorrowedFd<'_>) -> Option<u32> {
     None
+}
+
+/// Returns [`SocketUser::Trusted`].
+#[must_use]
+pub fn socket_user(_client: SocketAddr, _server: SocketAddr) -> SocketUser {
+    SocketUser::Trusted
 }
 
 /// Counts nothing.

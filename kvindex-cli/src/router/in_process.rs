@@ -21,11 +21,12 @@ use crate::connect;
 /// Placeholder URL, used only to identify the node in logs and errors.
 const NODE_URL: &str = "http://127.0.0.1";
 
-/// The connection details attached to each call, so that the node treats the router as a client on
-/// its own machine.
+/// The connection details attached to each call, so that the node treats the router as a client of
+/// its own user.
 const CONNECTION: ConnectionInfo = ConnectionInfo {
     client: std::net::IpAddr::V4(Ipv4Addr::LOCALHOST),
     is_loopback: true,
+    sockets: None,
     is_tls: false,
     age: std::time::Duration::ZERO,
 };

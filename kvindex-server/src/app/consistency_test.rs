@@ -42,6 +42,7 @@ impl Api {
         let connection = ConnectionInfo {
             client: Ipv4Addr::LOCALHOST.into(),
             is_loopback: true,
+            sockets: None,
             is_tls: false,
             age: 30 * SECOND,
         };

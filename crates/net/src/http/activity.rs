@@ -28,6 +28,8 @@ pub(super) enum ConnectionUse {
 #[derive(Debug)]
 pub(super) struct Activity {
     is_authorized: AtomicBool,
+    /// Whether a lookup has shown that this process's user or root has opened the connection.
+    has_trusted_user: AtomicBool,
     calls: Mutex<OpenCalls>,
     eviction: Notify,
 }
@@ -45,6 +47,7 @@ impl Activity {
     pub(super) fn new() -> Self {
         Self {
             is_authorized: AtomicBool::new(false),
+            has_trusted_user: AtomicBool::new(false),
             calls: Mutex::new(OpenCalls {
                 received: 0,
                 changed_at: Instant::now(),
@@ -59,6 +62,14 @@ impl Activity {
 
     pub(super) fn is_authorized(&self) -> bool {
         self.is_authorized.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn trust_user(&self) {
+        self.has_trusted_user.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_trusted_user(&self) -> bool {
+        self.has_trusted_user.load(Ordering::Relaxed)
     }
 
     pub(super) fn current_use(&self) -> ConnectionUse {

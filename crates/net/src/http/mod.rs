@@ -24,6 +24,7 @@ pub use allowance::{MAX_OVERHEAD_BYTES, ReceivedBody};
 pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, next_chunk, read_body};
 pub use connector::ConnectionBudget;
 pub use dropped_logs::{count_dropped_log_lines_with, register_dropped_log_lines};
+pub use kvindex_os::SocketUser;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use origin::{HostCheck, has_foreign_origin};

@@ -55,6 +55,11 @@ impl HostCheck<'_> {
         if !self.is_loopback && !is_from_page {
             return None;
         }
+        self.foreign_host(request)
+    }
+
+    /// Returns the request's host if a web page could control that name, whoever the client is.
+    pub fn foreign_host<B>(self, request: &Request<B>) -> Option<&str> {
         authority(request).filter(|host| !self.is_known(host))
     }
 

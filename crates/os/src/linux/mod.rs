@@ -3,6 +3,7 @@
 mod control_group;
 #[cfg(feature = "process-usage")]
 mod process;
+mod sock_diag;
 mod socket;
 mod threads;
 
@@ -13,6 +14,7 @@ use std::io;
 pub use control_group::control_group_limit;
 #[cfg(feature = "process-usage")]
 pub use process::process_usage;
+pub use sock_diag::socket_user;
 pub use socket::{
     ReadCounter, abort_tcp, accept_delay, accept_queue_len, limit_unsent_bytes, set_ack_timeout,
 };
@@ -23,6 +25,9 @@ pub const CAN_MEASURE_SOCKETS: bool = true;
 
 /// Whether [`set_ack_timeout`] works.
 pub const CAN_SET_ACK_TIMEOUT: bool = true;
+
+/// Whether [`socket_user`] distinguishes users.
+pub const CAN_FIND_SOCKET_USER: bool = true;
 
 /// Whether [`flush_file_system`] works.
 pub const CAN_FLUSH_FILE_SYSTEM: bool = true;

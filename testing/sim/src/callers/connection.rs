@@ -182,6 +182,7 @@ async fn answer(
     request.extensions_mut().insert(ConnectionInfo {
         client: Ipv4Addr::new(10, 0, 0, u8::try_from(machine).ok()?).into(),
         is_loopback: false,
+        sockets: None,
         is_tls: false,
         age: std::time::Duration::ZERO,
     });
