@@ -8,6 +8,7 @@
 //! - [`engine`]: the simulated engine in real time, behind vLLM's HTTP API and event sockets.
 //! - [`testbed`]: a node, such engines and a router in one process.
 
+mod access;
 pub mod check;
 pub mod comparison;
 pub mod engine;

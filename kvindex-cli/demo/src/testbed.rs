@@ -8,13 +8,13 @@ use futures_util::future::BoxFuture;
 use kvindex_client::v1::{self};
 use kvindex_client::{Client, ClientConfig, PromptTokens};
 use kvindex_net::HttpClient;
-use kvindex_server::config::Config;
 use kvindex_server::{App, RunningApp};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
+use crate::access::node_config;
 use crate::engine::{Engine, EngineOptions};
 use kvindex_gateway::{GatewayOptions, Router, RouterOptions};
 
@@ -186,7 +186,7 @@ impl Testbed {
     ) -> BoxFuture<'_, anyhow::Result<Self>> {
         Box::pin(async move {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
-            let index = App::start(Config::defaults(), listener.into())
+            let index = App::start(node_config(listener.local_addr()?), listener.into())
                 .await
                 .context("cannot start the index")?;
             // Long timeouts: a busy machine must not change the routing.

@@ -93,8 +93,9 @@ pub(crate) enum Denied {
     )]
     WorkerIdPrefix { token: String, tenant: String },
     #[error(
-        "this node has no access file, so it answers other machines only on probes and metrics; give it tokens \
-         (access.file), or set access.remote_queries if the network is trusted"
+        "this node has no access file, so it answers other machines only on probes and metrics, and a proxy or \
+         HTTP/1.0 counts as another machine; give it tokens (access.file), or set access.remote_queries if the \
+         network is trusted"
     )]
     RemoteQuery,
     #[error(
@@ -107,6 +108,17 @@ pub(crate) enum Denied {
          tokens (access.file), or set access.remote_changes if every client of the port may make changes"
     )]
     RemoteChange,
+    #[error(
+        "this node has no access file, so only its own user and root may make changes and read block hashes; run the \
+         command with sudo, or give the node tokens (access.file)"
+    )]
+    OtherUser,
+    #[error(
+        "this node has no access file, so only its own user and root may make changes and read block hashes, and the \
+         kernel does not name the user of this connection; give the node tokens (access.file), or set \
+         access.remote_changes if every client of the port may make changes"
+    )]
+    UnknownUser,
     #[error(
         "a web page of another origin may not call this node (Origin); use the node's own page at /ui"
     )]

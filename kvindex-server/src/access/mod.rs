@@ -2,8 +2,7 @@
 //! and tenants come from the access file, which is reloaded when it changes.
 //!
 //! With an access file, callers are identified by their token, which has a name, rights, tenants
-//! and limits. Without one, callers on this machine may make every call, and other machines get
-//! only probes and metrics unless a setting opens more.
+//! and limits. Without one, a caller's machine and user decide what it may do (`origin.rs`).
 //!
 //! A token is 256 random bits, so the file stores its plain SHA-256 digest: neither a salt nor a
 //! slow hash would add security. JWT or OIDC would put a large library before every call, and would
@@ -20,11 +19,17 @@
 //!
 //! - A caller that is bound to tenants may register only worker ids that begin with its tenant.
 //!   Otherwise the error about a used id would show that the id exists. Separate ids for each
-//!   tenant would change every format, log entry and answer.
+//!   tenant would change every format, log entry and answer. If an operator gives such an id to
+//!   another tenant's worker, the tenant's own registration is refused.
 //! - Each watched tenant has its own queue of changes (`node/feed.rs`).
 //! - A call about another tenant's worker waits for the same barrier as one about an unknown
 //!   worker.
 //! - Only a caller with rights for all tenants may register ports or paths of the node's machine.
+//!
+//! Tenants still share the locks of the index's shards. So a query over very many streams delays
+//! events and the queries behind them, and a large published batch delays other changes of its
+//! shard. Hundreds of busy watchers, or more gRPC traffic than a node can receive, delay all calls.
+//! Namespaces are limited for each worker, so a tenant with many workers can hold many of them.
 //!
 //! The guard (`api/guard.rs`) applies these checks before a body is read. It still reads the body
 //! of a refused HTTP/2 call, because an earlier answer resets the stream, and after 1,024 resets
@@ -162,31 +167,32 @@ impl Access {
     /// Returns an error if a web page sent the request.
     pub(crate) fn check_origin<B>(
         &self,
+        exposure: Exposure,
         request: &Request<B>,
         connection: ConnectionInfo,
     ) -> Result<(), Denied> {
         origin::check_origin(request)?;
         if self.is_open() {
-            origin::check_host(request, connection, &self.hosts)?;
+            origin::check_host(exposure, request, connection, &self.hosts)?;
         }
         Ok(())
     }
 
-    /// Checks that a call may come from its client's machine. With an access file, its token decides
-    /// instead.
+    /// Checks that a call may come from its client's machine and user. With an access file, its
+    /// token decides instead.
     ///
     /// # Errors
-    /// Returns an error if the call comes from another machine, and no setting opens it.
-    pub(crate) fn check_machine<B>(
+    /// Returns an error if the call comes from another machine or user, and no setting opens it.
+    pub(crate) fn check_client<B>(
         &self,
         exposure: Exposure,
         request: &Request<B>,
         connection: ConnectionInfo,
     ) -> Result<(), Denied> {
-        if !self.is_open() || origin::is_local(request, connection) {
+        if !self.is_open() {
             return Ok(());
         }
-        exposure.check_remote(self.remote_access)
+        origin::check_client(exposure, request, connection, self.remote_access)
     }
 
     /// Authenticates a caller by the token in its `authorization` header.

@@ -73,8 +73,8 @@ impl CallKind {
         self.is_query() || matches!(self, Self::Watch | Self::Poll | Self::Report)
     }
 
-    /// Returns what the call gives away, which decides whether another machine may make it without a
-    /// token.
+    /// Returns what the call gives away, which decides whether another machine or user may make it
+    /// without a token.
     pub(super) fn exposure(self) -> Exposure {
         match self {
             Self::Probe | Self::Metrics => Exposure::Health,

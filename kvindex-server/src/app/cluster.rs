@@ -205,6 +205,7 @@ fn create_with_peers(
         listener,
         address: local,
         options: PeerListener {
+            checks_user: tls.is_none() && !config.cluster.allow_plaintext,
             tls,
             metrics,
             max_connections: DescriptorBudget::from_config(config).side_connections,

@@ -218,6 +218,12 @@ impl App {
                  its connection for minutes; use Linux in production"
             );
         }
+        if !kvindex_os::CAN_FIND_SOCKET_USER && access.is_open() {
+            tracing::warn!(
+                "cannot find the user of a connection on this system, so every local user and proxy may change this \
+                 node; on a shared machine, set access.file"
+            );
+        }
         access.watch_file(&mut tasks);
         engines.watch_key_file(&mut tasks);
         tasks.spawn(

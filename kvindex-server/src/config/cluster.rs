@@ -32,7 +32,7 @@ section! {
         /// Address and port for the other nodes of the cluster, its peers; without it the node is a
         /// cluster of one.
         pub listen: Option<SocketAddr> = "cluster.listen", "", Optional("", Listen(9591)), essential;
-        /// Allow a cluster.listen that is not loopback without tls.peer_cert. Every host that
+        /// Open cluster.listen to other machines and users without tls.peer_cert. Every host that
         /// reaches that port can then join the cluster, register engines, and receive prompts.
         pub allow_plaintext: bool = "cluster.allow_plaintext", "false", Switch;
         /// Address at which other nodes, its peers, reach this one. Without a value: the listen

@@ -80,14 +80,14 @@ section! {
         /// Without an access file, let other machines query and schedule. They can then find out
         /// which prompts are cached, so set it only on a trusted network.
         pub remote_queries: bool = "access.remote_queries", "false", Switch, essential;
-        /// Without an access file, let other machines make all calls: also register and remove
-        /// workers, publish events, read block hashes and change the cluster.
+        /// Without an access file, let other machines and users make all calls: also register and
+        /// remove workers, publish events, read block hashes and change the cluster.
         pub remote_changes: bool = "access.remote_changes", "false", Switch;
         /// With an access file, serve /metrics without a token. The metrics name workers, models
         /// and tenants.
         pub open_metrics: bool = "access.open_metrics", "false", Switch;
-        /// Without an access file, public DNS names by which browsers and clients on loopback may
-        /// reach this node, separated by commas.
+        /// Without an access file, public DNS names by which browsers, clients on loopback and
+        /// HTTP readers of block hashes may reach this node, separated by commas.
         pub hosts: Vec<String> = "access.hosts", "", HostNames;
         /// Number of threads that run queries. The concurrency limit has two turns for each.
         pub running_queries: usize => cores();

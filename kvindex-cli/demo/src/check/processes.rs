@@ -14,6 +14,7 @@ use kvindex_net::ReservedPort;
 use tempfile::TempDir;
 
 use super::source::temporary_folder;
+use crate::access::is_own_user_recognized;
 
 /// Time limit for forming a cluster, and for catching up.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -78,6 +79,10 @@ impl Processes {
             if name.to_string_lossy().starts_with("KVINDEX_") {
                 command.env_remove(name);
             }
+        }
+        if !is_own_user_recognized() {
+            command.env("KVINDEX_ACCESS_REMOTE_CHANGES", "true");
+            command.env("KVINDEX_CLUSTER_ALLOW_PLAINTEXT", "true");
         }
         let child = command
             .args([

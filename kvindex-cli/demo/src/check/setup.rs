@@ -10,7 +10,6 @@ use indicatif::ProgressBar;
 use kvindex_client::v1;
 use kvindex_client::v1::query_service_client::QueryServiceClient;
 use kvindex_emulator::recording::{Publisher, PublisherOptions};
-use kvindex_server::config::Config;
 use kvindex_server::{App, RunningApp};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -19,6 +18,7 @@ use tonic::transport::Channel;
 use super::processes::Processes;
 use super::source::Case;
 use super::{MODEL, registration, show};
+use crate::access::node_config;
 
 /// Time limit for the subscriptions, which take milliseconds on loopback.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -453,11 +453,7 @@ async fn start_single_node(listen: SocketAddr) -> anyhow::Result<(Topology, Vec<
     let listener = TcpListener::bind(listen)
         .await
         .with_context(|| format!("cannot listen on {listen}"))?;
-    let config = Config {
-        listen,
-        ..Config::defaults()
-    };
-    let running = App::start(config, listener.into())
+    let running = App::start(node_config(listen), listener.into())
         .await
         .context("the node cannot start")?;
     let address = running.local_addr();

@@ -6,7 +6,8 @@ use axum::http;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvindex_net::{
-    ConnectionLimiter, NetMetrics, PeerTls, Remote, RequestHandler, Server, Timeouts, TlsMode,
+    ConnectionInfo, ConnectionLimiter, NetMetrics, PeerTls, Remote, RequestHandler, Server,
+    SocketUser, Timeouts, TlsMode,
 };
 use kvindex_proto::internal::peer::v1::peer_server::{Peer, PeerServer};
 use kvindex_proto::internal::peer::v1::{PeerReply, PeerRequest};
@@ -40,6 +41,8 @@ pub trait PeerHandler: Send + Sync + 'static {
 pub struct PeerListener {
     /// Encryption and authentication of connections; `None` for neither.
     pub tls: Option<PeerTls>,
+    /// Whether only this machine's programs of the node's own user and of root may call.
+    pub checks_user: bool,
     /// Metrics of the connections.
     pub metrics: NetMetrics,
     /// Maximum number of connections.
@@ -50,6 +53,7 @@ impl Default for PeerListener {
     fn default() -> Self {
         Self {
             tls: None,
+            checks_user: false,
             metrics: NetMetrics::default(),
             max_connections: DescriptorBudget::from_config(&Config::defaults()).side_connections,
         }
@@ -81,7 +85,11 @@ pub fn serve_peers(
         })
         .max_decoding_message_size(MAX_MESSAGE)
         .max_encoding_message_size(MAX_MESSAGE);
-        let served = kvindex_net::serve(server, Arc::new(PeerRoutes(service)), stopping.clone());
+        let routes = PeerRoutes {
+            service,
+            checks_user: options.checks_user,
+        };
+        let served = kvindex_net::serve(server, Arc::new(routes), stopping.clone());
         let grace = async {
             let _ = stopping.wait_for(|stop| *stop).await;
             tokio::time::sleep(SHUTDOWN_GRACE).await;
@@ -97,17 +105,29 @@ pub fn serve_peers(
     })
 }
 
-struct PeerRoutes(PeerServer<PeerService>);
+struct PeerRoutes {
+    service: PeerServer<PeerService>,
+    checks_user: bool,
+}
 
 impl RequestHandler for PeerRoutes {
     fn handle(&self, request: http::Request<Body>) -> BoxFuture<'_, http::Response<Body>> {
         Box::pin(async move {
-            // Peers are authenticated by TLS or not at all, so there is nothing more to check.
+            if self.checks_user && !has_trusted_user(request.extensions()) {
+                let message = "this peer port has no TLS, so it accepts only its node's own user and root; set \
+                    tls.peer_cert, or cluster.allow_plaintext if every user of the machine may join the cluster";
+                return Status::permission_denied(message).into_http::<Body>();
+            }
             kvindex_net::mark_authorized(request.extensions());
-            let Ok(response) = self.0.clone().oneshot(request).await;
+            let Ok(response) = self.service.clone().oneshot(request).await;
             response.map(Body::new)
         })
     }
+}
+
+fn has_trusted_user(request: &http::Extensions) -> bool {
+    let connection = request.get::<ConnectionInfo>();
+    connection.is_some_and(|connection| connection.user(request) == SocketUser::Trusted)
 }
 
 struct PeerService {

@@ -3,6 +3,7 @@
 
 use kvindex_server::config::Config;
 use kvindex_testkit_node::TestNode;
+use std::io::{Read, Write};
 
 #[derive(Debug, Clone, Copy)]
 struct Call {
@@ -121,6 +122,34 @@ async fn open_queries_give_no_block_hashes_and_allow_no_changes() {
 async fn remote_changes_open_every_call() {
     let server = server("access.remote_changes = true").await;
     assert_open(&server, &[&CHANGES[..], &READS, &WITH_HASHES].concat()).await;
+}
+
+/// Returns the response to a request in HTTP/1.0, as nginx sends it.
+async fn http_1_0_response(server: &TestNode, call: Call) -> String {
+    let address = server.address();
+    let Call { method, path } = call;
+    let request = format!("{method} {path} HTTP/1.0\r\nhost: {address}\r\n\r\n");
+    let exchange = move || {
+        let mut stream = std::net::TcpStream::connect(address).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    };
+    tokio::task::spawn_blocking(exchange).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn http_1_0_counts_as_another_machine() {
+    let server = server("").await;
+    for call in [&CHANGES[..], &READS, &WITH_HASHES, &[PAGE]].concat() {
+        let response = http_1_0_response(&server, call).await;
+        assert!(response.starts_with("HTTP/1.0 403"), "{call:?}: {response}");
+    }
+    for call in HEALTH {
+        let response = http_1_0_response(&server, call).await;
+        assert!(response.starts_with("HTTP/1.0 200"), "{call:?}: {response}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
