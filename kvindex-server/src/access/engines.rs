@@ -4,6 +4,9 @@
 //!
 //! A tenant without a list may register no host. The opposite default would be insecure for every
 //! operator who does not know about the list.
+//!
+//! A worker's `address` must be `host:port`, so a registration cannot add a path or a user to the
+//! URL that a gateway calls.
 
 use std::net::IpAddr;
 

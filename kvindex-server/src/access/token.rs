@@ -1,5 +1,7 @@
 //! Tokens: creation, parsing of the `authorization` header, and the digest, which is all that a
 //! node stores of a token.
+//!
+//! Digests are compared in constant time, so that a client cannot guess a token byte by byte.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

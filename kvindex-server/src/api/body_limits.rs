@@ -5,6 +5,10 @@
 //! The limits of `tower-http` do not suffice. Its size limit applies to each body, not to all
 //! bodies together. Its timeout restarts with each frame, so slow clients could occupy memory
 //! without end.
+//!
+//! Decoded requests are not counted. They can need as much memory again as their bodies, ten times
+//! as much for published events, and for a moment up to 30 MB for an invalid value. Compressed
+//! requests are not accepted, so a small body cannot expand to a large one.
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;

@@ -20,6 +20,12 @@
 //! Each report carries its whole reservation, so a renewal and an announcement after a failover are
 //! the same report. A stream for each request would need a second form for HTTP, streams between
 //! nodes, and a protocol to resume.
+//!
+//! A `result` changes only statistics, never a choice of engine. A caller with the right `schedule`
+//! can report false but possible times, and end a request of its tenant whose id it knows. At an
+//! engine without readable metrics, its reservation counts until the lease ends, for up to 10
+//! minutes. Only a planned pull can be reported as failed, which can put up to half of the sources
+//! into cooldown.
 
 use futures_util::future::join_all;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;

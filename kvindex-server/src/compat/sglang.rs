@@ -1,6 +1,13 @@
 //! API of SGLang's KV indexer for SGLang's router: finds the longest cached prefix by the engine's
 //! own block hashes. The router continues without the indexer on a few error codes, and fails the
 //! request on all others, so the codes matter.
+//!
+//! Only this dialect recovers prefixes from a caller's block hashes, which the node cannot verify.
+//! A caller with the right `read` can add about 9,400 invented hashes a second through each node,
+//! to every SGLang stream of its tenant that has missed events. They lengthen matches by engine
+//! hashes but not by tokens, use up the tenant's budget for recovery, and silence the alarm about
+//! unplaced blocks. They stay until the engine restarts, `kvindex clear` runs, or the memory cap
+//! evicts them.
 
 use axum::Router;
 use axum::extract::{Request as HttpRequest, State};
