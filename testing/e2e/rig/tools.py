@@ -388,8 +388,9 @@ VLLM_ASCEND = {
         ("0.35", "0.35.0rc1"),
     ]
 }
+# The version of Debian 12, which calls its upstreams with HTTP/1.0 by default.
+NGINX = Tool("nginx", conda=("nginx=1.22",))
 # vLLM's transfers between engines. The wheel is made for CUDA, and moves host memory without it.
-NGINX = Tool("nginx", conda=("nginx",))
 NIXL = Tool(
     "nixl",
     wheels=("nixl==1.5.2", "nixl-cu12==1.5.2"),
