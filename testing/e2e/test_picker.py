@@ -547,6 +547,9 @@ def test_a_clients_own_routing_headers_and_transfer_fields_have_no_effect(by):
         "x-data-parallel-host-port",
         "x-llm-d-encoder-hosts-ports",
         "x-llm-d-kv-cache-source-host-port",
+        "x-llm-d-kv-cache-source-p2p-host-port",
+        "x-llm-d-kv-cache-prefill-p2p-host-port",
+        "x-llm-d-prefiller-data-parallel-rank",
         "x-llm-d-pin-host-port",
     ]
     echo = gateway.json(headers=dict.fromkeys(names, gateway.engines[0].address))

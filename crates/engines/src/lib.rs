@@ -38,7 +38,7 @@ pub mod workers;
 pub use client::api_key::read_api_key;
 pub use client::meter::ReadMeter;
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError, InvalidEngineAddress};
-pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADERS, pull_params};
+pub use peer_connection::{ConnectingRequest, pull_params, sidecar_source_headers};
 pub use probing::completion::UnusableEvents;
 pub use probing::describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use probing::event_advice::EventAdvice;

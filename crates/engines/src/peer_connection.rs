@@ -9,20 +9,47 @@
 
 use http::{HeaderValue, StatusCode};
 use serde_json::{Value, json};
+use std::fmt;
 
 use crate::client::{EngineCall, EngineError};
 use crate::probing::reader::{AskedEngine, EngineReader, on_reader_thread};
 use crate::workers::PeerAddress;
 
 const RANK_HEADER: &str = "x-data-parallel-rank";
-/// The header that names the source of a pull for llm-d's sidecar, in the spelling of llm-d 1.0 and
-/// in the earlier one. A header is needed because the sidecar overwrites `kv_transfer_params`. The
-/// value is the source's HTTP address. From its port, the sidecar derives the source's rank and the
-/// port that serves pulls.
-pub const SIDECAR_SOURCE_HEADERS: [&str; 2] = [
+/// Tells llm-d's sidecar 1.1 that the body names a source. The value is the source's peer address.
+const SOURCE_PEER_HEADER: &str = "x-llm-d-kv-cache-source-p2p-host-port";
+/// Names the source for llm-d's sidecar 1.0, and for earlier ones. The value is the source's HTTP
+/// address. From its port, the sidecar derives the source's rank and the port that serves pulls.
+const SOURCE_HTTP_HEADERS: [&str; 2] = [
     "x-llm-d-kv-cache-source-host-port",
     "x-kv-cache-source-host-port",
 ];
+
+/// Formats the address as `host:port`, with brackets around an IPv6 address.
+impl fmt::Display for PeerAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port } = self;
+        if host.contains(':') {
+            write!(f, "[{host}]:{port}")
+        } else {
+            write!(f, "{host}:{port}")
+        }
+    }
+}
+
+/// Returns the headers that accompany [`pull_params`] for llm-d's sidecar, which otherwise
+/// overwrites them in a pair. `http_address` is `None` if several ranks of the source share it.
+#[must_use]
+pub fn sidecar_source_headers(
+    source: &PeerAddress,
+    http_address: Option<&str>,
+) -> Vec<(&'static str, String)> {
+    let mut headers = vec![(SOURCE_PEER_HEADER, source.to_string())];
+    if let Some(address) = http_address {
+        headers.extend(SOURCE_HTTP_HEADERS.map(|name| (name, address.to_owned())));
+    }
+    headers
+}
 
 /// Returns the keys of `kv_transfer_params` that make an engine pull from `source`. No other
 /// running transfer may have the same `transfer_id`.
@@ -44,8 +71,7 @@ pub struct ConnectingRequest<'a> {
     pub rank_header: u32,
     /// The peer.
     pub peer: &'a PeerAddress,
-    /// The value of [`SIDECAR_SOURCE_HEADERS`]; `None` if several ranks share the peer's address
-    /// for HTTP.
+    /// The peer's address for HTTP; `None` if several ranks share it.
     pub peer_http_address: Option<&'a str>,
     /// A random number, so that no other transfer has the same id.
     pub transfer_id: u64,
@@ -70,11 +96,9 @@ impl ConnectingRequest<'_> {
             "max_tokens": 1,
             "kv_transfer_params": pull_params(self.peer, self.transfer_id),
         });
-        if let Some(address) = self.peer_http_address
-            && let Ok(value) = HeaderValue::from_str(address)
-        {
-            for name in SIDECAR_SOURCE_HEADERS {
-                engine.headers.insert(name, value.clone());
+        for (name, value) in sidecar_source_headers(self.peer, self.peer_http_address) {
+            if let Ok(value) = HeaderValue::from_str(&value) {
+                engine.headers.insert(name, value);
             }
         }
         engine.headers.insert(RANK_HEADER, self.rank_header.into());

@@ -8,8 +8,10 @@ pub(crate) const RANK: &str = "x-data-parallel-rank";
 /// llm-d: the prefill engine, for the sidecar of the decode engine. The first spelling is that of
 /// llm-d 1.0, and earlier sidecars read only the second.
 pub(crate) const LLMD_PREFILL: [&str; 2] = ["x-llm-d-prefiller-host-port", "x-prefiller-host-port"];
-/// llm-d: the engine to pull KV blocks from. Read by the sidecar, in the same two spellings.
-pub(crate) const LLMD_SOURCE: [&str; 2] = kvindex_engines::SIDECAR_SOURCE_HEADERS;
+/// llm-d 1.1: the peer tier of the prefill engine, from which the decode engine reads the prompt.
+pub(crate) const LLMD_PREFILL_PEER: &str = "x-llm-d-kv-cache-prefill-p2p-host-port";
+/// llm-d 1.1: the value of [`RANK`] for the sidecar's call to the prefill engine.
+pub(crate) const LLMD_PREFILL_RANK: &str = "x-llm-d-prefiller-data-parallel-rank";
 /// SGLang: the engine's peer for a transfer.
 const SGLANG_PEER: &str = "x-sgl-supernode-peer";
 /// InferNex: the prefill engine and the decode engine. Read by InferNex's proxy.
@@ -49,13 +51,16 @@ fn is_reserved_by_llm_d(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The names are those of llm-d-router 1.0.0, `pkg/common/routing/common.go`.
+    /// The names are those of llm-d-router 1.1.0, `pkg/common/routing/common.go`.
     #[test]
     fn headers_of_llm_d_are_reserved_if_they_name_a_host() {
         for name in [
             "x-llm-d-prefiller-host-port",
             "x-llm-d-encoder-hosts-ports",
             "x-llm-d-kv-cache-source-host-port",
+            "x-llm-d-kv-cache-source-p2p-host-port",
+            "x-llm-d-kv-cache-prefill-p2p-host-port",
+            "x-llm-d-prefiller-data-parallel-rank",
             "x-llm-d-pin-host-port",
             "x-prefiller-host-port",
             "x-encoder-hosts-ports",

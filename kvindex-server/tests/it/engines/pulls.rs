@@ -199,7 +199,7 @@ async fn plan_has_all_that_a_caller_needs_for_a_pull_that_it_accepts() {
     );
     assert_eq!(requests[0].header("x-data-parallel-rank"), "0");
 
-    // llm-d's sidecar takes the port for one of HTTP, and derives the rank from it.
+    // Up to 1.0, llm-d's sidecar takes the port for one of HTTP, and derives the rank from it.
     for (from, to) in [(&source, &puller), (&puller, &source)] {
         for request in from.engine.requests_to(COMPLETIONS) {
             for name in [
@@ -208,6 +208,13 @@ async fn plan_has_all_that_a_caller_needs_for_a_pull_that_it_accepts() {
             ] {
                 assert_eq!(request.header(name), to.engine.address().to_string());
             }
+            let sent = request.json();
+            let peer = &sent["kv_transfer_params"]["remote_kv_source"];
+            let host = peer["remote_host"].as_str().unwrap();
+            assert_eq!(
+                request.header("x-llm-d-kv-cache-source-p2p-host-port"),
+                format!("{host}:{}", peer["remote_port"])
+            );
         }
     }
 }

@@ -10,7 +10,7 @@ use strum::VariantArray;
 
 use super::*;
 use crate::fleet::Engine;
-use crate::headers::{DECODE, PREFILL, is_reserved};
+use crate::headers::{DECODE, LLMD_PREFILL_PEER, LLMD_PREFILL_RANK, PREFILL, is_reserved};
 
 /// Returns the engine at `host:8000`, whose peer tier is at `host-peer:5710`.
 fn engine(host: &str, connectors: &[Connector]) -> Engine {
@@ -259,6 +259,8 @@ fn sidecars_get_a_pair_and_its_source_in_headers_that_no_client_can_set() {
     let expected = [
         ("x-llm-d-prefiller-host-port", "p:8000"),
         ("x-prefiller-host-port", "p:8000"),
+        ("x-llm-d-kv-cache-prefill-p2p-host-port", "p-peer:5710"),
+        ("x-llm-d-kv-cache-source-p2p-host-port", "source-peer:5710"),
         ("x-llm-d-kv-cache-source-host-port", "source:8000"),
         ("x-kv-cache-source-host-port", "source:8000"),
         (PREFILL, "p:8000"),
@@ -269,15 +271,45 @@ fn sidecars_get_a_pair_and_its_source_in_headers_that_no_client_can_set() {
         expected.map(|(name, value)| (name, value.to_owned()))
     );
     assert!(expected.iter().all(|(name, _)| is_reserved(name)));
-    assert!(!request.body.unwrap().is_changed());
+    let sent = to_json(&request.body.unwrap());
+    let source = &sent[TRANSFER]["remote_kv_source"];
+    assert_eq!(source["remote_host"], "source-peer");
+    assert_eq!(source["remote_port"], 5710);
+    assert!(source["kv_request_id"].is_string());
 }
 
 #[test]
-fn source_with_several_ranks_is_named_only_in_the_body() {
+fn sidecars_get_the_peer_tier_of_the_prefill_rank_if_it_is_known() {
+    for (host, rank, expected) in [
+        (Some("10.0.0.1"), None, [Some("10.0.0.1:5712"), None]),
+        (Some("fd00::1"), None, [Some("[fd00::1]:5712"), None]),
+        (Some("p"), Some(2), [Some("p:5712"), Some("2")]),
+        (None, Some(2), [None, None]),
+    ] {
+        let peer = host.map(|host| PeerAddress {
+            host: host.to_owned(),
+            port: 5712,
+        });
+        let mut prefill = target(Engine::unlisted("p:8000".to_owned(), peer));
+        prefill.rank = rank;
+        let plan = Plan::pair(prefill, target(engine("d", &[])));
+        let request = for_gateway(&plan, Some(Api::Chat), Some(body(&json!({}))));
+        let values = [LLMD_PREFILL_PEER, LLMD_PREFILL_RANK].map(|name| {
+            let header = request.headers.iter().find(|(sent, _)| *sent == name);
+            header.map(|(_, value)| value.as_str())
+        });
+        assert_eq!(values, expected, "{host:?}");
+        assert!(!request.body.unwrap().is_changed());
+    }
+}
+
+#[test]
+fn source_with_several_ranks_is_named_only_by_its_peer_tier() {
     let source = pull_from(ranked(engine("source", &[]), 1));
     let plan = Plan::serve(target(engine("a", &[]))).with_pull(source);
     let request = for_gateway(&plan, Some(Api::Chat), Some(body(&json!({}))));
-    assert!(request.headers.is_empty());
+    let name = "x-llm-d-kv-cache-source-p2p-host-port";
+    assert_eq!(request.headers, [(name, "source-peer:5710".to_owned())]);
     let sent = to_json(&request.body.unwrap());
     assert!(sent[TRANSFER]["remote_kv_source"].is_object());
 }

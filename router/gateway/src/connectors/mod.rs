@@ -144,15 +144,19 @@ pub(crate) fn for_router(
 pub(crate) fn for_gateway(
     plan: &Plan<RouteTarget>,
     api: Option<Api>,
-    body: Option<RequestBody>,
+    mut body: Option<RequestBody>,
 ) -> HeadedRequest {
     let mut headers = llm_d::headers(plan);
     if plan.is_pair() {
         headers.extend(infernex::headers(plan));
-        return HeadedRequest { headers, body };
+        // llm-d's sidecar 1.1 moves the pull from the body to its prefill request.
+        if let Some(body) = &mut body {
+            offloading::add_pull(plan, body);
+        }
+    } else {
+        headers.extend(plan.first().rank.map(|rank| (RANK, rank.to_string())));
+        body = body.map(|body| for_one_engine(plan, api, body));
     }
-    headers.extend(plan.first().rank.map(|rank| (RANK, rank.to_string())));
-    let body = body.map(|body| for_one_engine(plan, api, body));
     HeadedRequest { headers, body }
 }
 

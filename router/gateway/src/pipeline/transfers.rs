@@ -88,8 +88,8 @@ impl PairCaller {
         let has_ranks = || engines.engines().any(|engine| engine.has_ranks());
         match self {
             Self::ProxyOrRouter | Self::Router => true,
-            // Allow no pulls for pairs with data-parallel ranks, because the sidecar's headers
-            // cannot name a rank.
+            // Allow no pulls for pairs with data-parallel ranks, because the headers of llm-d's
+            // sidecar cannot name a rank before 1.1, and the picker cannot see its release.
             Self::ProxyOrSidecar if has_pairs && has_ranks() => false,
             // A gateway may retry the request, with its pull, on an engine that the picker did not
             // choose. So all engines must be allowed to pull from the same sources.

@@ -15,12 +15,17 @@ use super::ext_proc::{
 };
 use super::rig::{FRONTS, Front, PATH, Rig, gateway_options};
 use crate::GatewayOptions;
-use crate::headers::{DESTINATION, LLMD_SOURCE};
+use crate::headers::DESTINATION;
 use crate::picker::wire::processing_response::Response as FromPicker;
 
 const KEY: &str = "Bearer key";
 const PROMPT_TOKENS: u32 = 8192;
 const SOURCE_PORT: u16 = 5710;
+const LLMD_SOURCE: [&str; 3] = [
+    "x-llm-d-kv-cache-source-p2p-host-port",
+    "x-llm-d-kv-cache-source-host-port",
+    "x-kv-cache-source-host-port",
+];
 const SOURCE_FIELD: &str = "/kv_transfer_params/remote_kv_source";
 /// It has no gauges of requests, so the scheduler discounts no reservation.
 const METRICS: &str = r#"vllm:cache_config_info{block_size="16",kv_cache_size_tokens="10000000"} 1
@@ -232,11 +237,13 @@ async fn picker_pulls_only_while_no_engine_that_the_gateway_may_try_has_other_we
         (":path", PATH),
         (LLMD_SOURCE[0], "forged:1"),
         (LLMD_SOURCE[1], "forged:2"),
+        (LLMD_SOURCE[2], "forged:3"),
     ];
     let forwarded = peers.pick(&headers, &request()).await;
     let source = peers.source.address().to_string();
-    for name in LLMD_SOURCE {
-        assert_eq!(forwarded.header(name), Some(source.as_str()));
+    let peer = format!("127.0.0.1:{SOURCE_PORT}");
+    for (name, value) in LLMD_SOURCE.into_iter().zip([&peer, &source, &source]) {
+        assert_eq!(forwarded.header(name), Some(value.as_str()));
     }
     let puller = peers.puller.address().to_string();
     assert_eq!(forwarded.header(DESTINATION), Some(puller.as_str()));
