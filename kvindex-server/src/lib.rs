@@ -93,6 +93,7 @@ pub use app::{
     read_data_dir, unprotected,
 };
 pub use engines::{EngineKeyError, Engines};
+pub use kvindex_hits::advised_host_tier_bytes;
 pub use kvindex_net::TaskFailure;
 pub use schedule::SchedulerState;
 

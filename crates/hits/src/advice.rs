@@ -467,6 +467,14 @@ pub fn remedy_for_small_caches(counts: &HitCounts, cached_blocks: &[usize]) -> O
     ))
 }
 
+/// Returns the size of the host tier in a text of [`remedy_for_small_caches`]; `None` for any other
+/// remedy. The API has that size only in this text.
+pub fn advised_host_tier_bytes(remedy: &str) -> Option<u64> {
+    let (before, _) = remedy.split_once(" GB at ")?;
+    let gigabytes: u64 = before.rsplit(' ').next()?.parse().ok()?;
+    gigabytes.checked_mul(1_000_000_000)
+}
+
 /// Replaces the advice to add cache memory if existing caches are hardly used. `cached_blocks` has
 /// one entry per cache.
 pub fn with_uneven_caches(
@@ -699,11 +707,14 @@ mod tests {
             "{soon}"
         );
         assert!(soon.contains("105 GB"), "{soon}");
+        assert_eq!(advised_host_tier_bytes(&soon), Some(105_000_000_000));
+        assert_eq!(advised_host_tier_bytes(EVICTION_REMEDY), None);
         let position = |text| soon.find(text);
         assert!(position("host tier") < position("Add engines"));
         assert!(position("Add engines") < position("--admission"));
         let later = remedy(2.0).unwrap_or_default();
         assert!(later.contains("4 times"), "{later}");
+        assert_eq!(advised_host_tier_bytes(&later), Some(210_000_000_000));
         assert_eq!(remedy(50.0), None);
     }
 

@@ -55,8 +55,8 @@ use std::sync::Arc;
 
 pub use advice::{HitFinding, findings, summary};
 pub use advice::{
-    ROUTED_PAST, UNRELIABLE, headline, next_step_without_cause, remedy_for_small_caches,
-    with_uneven_caches,
+    ROUTED_PAST, UNRELIABLE, advised_host_tier_bytes, headline, next_step_without_cause,
+    remedy_for_small_caches, with_uneven_caches,
 };
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline, TopSums};
 pub use curve::CurvePoint;

@@ -2,6 +2,7 @@
 //! remedy. It makes no lasting changes.
 
 mod capacity;
+mod host_tier;
 mod open_queries;
 mod pulls;
 mod report;

@@ -8,10 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::PULLS_CHECK;
 use super::workers::{first_difference, named};
 
-/// The flag that gives vLLM a host tier (a KV cache in CPU memory) of 64 GiB, which other engines
-/// can read.
-const PEER_TIER_FLAG: &str = r#"--kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 68719476736, "self_describing_kv_events": true, "secondary_tiers": [{"type": "p2p", "host": "ENGINE_IP", "port": 5710}]}}'"#;
-
 const LIKELY_CAUSES: &str = "give all engines the same hash seed (PYTHONHASHSEED); check that they reach each other's \
     p2p port, and that each tier's \"host\" is the peer_host in `kvindex workers --output json`; the engines' logs name the cause";
 
@@ -110,10 +106,7 @@ fn check_model(
         .collect();
     if peers.is_empty() {
         // Most fleets have no peer tier, so this is not a warning.
-        let what = format!(
-            "{subject}: pulls are off, because no engine has shown a peer tier; to get them, start vLLM with the \
-             OffloadingConnector and a p2p tier"
-        );
+        let what = format!("{subject}: pulls are off, because no engine has shown a peer tier");
         return vec![Finding::skipped(PULLS_CHECK, what)];
     }
     let mut groups: BTreeMap<&str, Vec<PeerEngine<'_>>> = BTreeMap::new();
@@ -174,25 +167,6 @@ fn difference(subject: &str, reference: PeerEngine<'_>, group: &[PeerEngine<'_>]
     );
     let next = "this is right during a rollout; otherwise start the engines with the same settings and the same label";
     Finding::warning(PULLS_CHECK, what, next)
-}
-
-/// Returns advice on adding a host tier, for a model whose conversations do not fit in the engines'
-/// caches. Returns `None` unless a vLLM engine of the model lacks a host tier.
-pub(super) fn host_tier_advice(hits: &v1::ModelHits, workers: &[v1::Worker]) -> Option<String> {
-    let lacks_host_tier = |worker: &v1::Worker| {
-        let is_of_model = worker.tenant == hits.tenant && worker.model == hits.model;
-        let tokens = worker
-            .transfer
-            .as_ref()
-            .map_or(0, |transfer| transfer.host_tier_tokens);
-        is_of_model && worker.engine() == v1::EngineKind::Vllm && tokens == 0
-    };
-    if !workers.iter().any(lacks_host_tier) {
-        return None;
-    }
-    Some(format!(
-        "this flag gives vLLM a host tier of 64 GiB, from which other engines can also pull:\n  {PEER_TIER_FLAG}"
-    ))
 }
 
 #[cfg(test)]
@@ -325,16 +299,5 @@ mod tests {
         let verdict = "model m: pulls are on for 2 of 3 engines";
         assert_eq!(texts(&workers), [verdict, "worker a: cause"]);
         assert_eq!(texts(&workers[..2]), ["worker a: cause"]);
-    }
-
-    #[test]
-    fn host_tier_is_recommended_only_to_engines_without_one() {
-        let hits = v1::ModelHits {
-            tenant: "default".into(),
-            model: "m".into(),
-            ..v1::ModelHits::default()
-        };
-        assert!(host_tier_advice(&hits, &[peer("a", "r1")]).is_none());
-        assert!(host_tier_advice(&hits, &[peer("a", "r1"), plain("b")]).is_some());
     }
 }

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::{
     ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SELF_CHECK, SERVING_CHECK, capacity, has_failed,
-    open_queries, pulls, serving, shared_endpoints, stores, tokenizer,
+    host_tier, open_queries, pulls, serving, shared_endpoints, stores, tokenizer,
 };
 use crate::connect::{self, ServerArgs};
 use crate::failure::{self, Failure};
@@ -296,7 +296,7 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
         {
             let mut remedy = found.remedy.clone();
             if found.cause == EVICTED_CAUSE
-                && let Some(advice) = pulls::host_tier_advice(&hits, workers)
+                && let Some(advice) = host_tier::advice(&remedy, &hits, workers)
             {
                 remedy = format!("{remedy}\n{advice}");
             }
