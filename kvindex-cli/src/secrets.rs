@@ -9,11 +9,12 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail};
 use clap::{ArgGroup, Args};
 use kvindex_kubernetes::{DiscoveryConfig, DiscoveryFailure, KubeClient, NewSecret, SecretData};
-use kvindex_server::{NewToken, token_sha256};
+use kvindex_server::{NewToken, check_access, token_sha256};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
+use toml_edit::{ImDocument, Item};
 
 use crate::output;
 use crate::token::TokenEntry;
@@ -160,7 +161,8 @@ impl Secrets {
         let admin = token_digest(admin_secret, &admin_data)?;
         let stored = admin_data.get(ACCESS_KEY);
         let current = match stored {
-            Some(file) => with_digests(file, &client, &admin),
+            Some(file) => with_digests(file, &client, &admin)
+                .with_context(|| format!("cannot update {ACCESS_KEY} in Secret {admin_secret}"))?,
             None => access_file(&client, &admin)?,
         };
         if stored != Some(&current) {
@@ -202,18 +204,48 @@ fn access_file(client_sha256: &str, admin_sha256: &str) -> anyhow::Result<String
 }
 
 /// Returns an access file with these digests in the two entries that [`access_file`] has written.
-/// Keeps what the operator has added or removed.
-fn with_digests(file: &str, client_sha256: &str, admin_sha256: &str) -> String {
-    let mut file = file.to_owned();
-    for (name, digest) in [(CLIENT, client_sha256), (ADMIN, admin_sha256)] {
-        let start_of_entry = format!("name = \"{name}\"\nsha256 = \"");
-        if let Some((before, rest)) = file.split_once(&start_of_entry)
-            && let Some((_, after)) = rest.split_once('"')
-        {
-            file = format!("{before}{start_of_entry}{digest}\"{after}");
-        }
+/// All other bytes stay.
+///
+/// # Errors
+/// If the nodes would refuse the file or one of the two tokens. The result does not depend on
+/// whether this run has created a token, so a repeated Job fails too.
+fn with_digests(file: &str, client_sha256: &str, admin_sha256: &str) -> anyhow::Result<String> {
+    // This also refuses a second entry with the name or the digest of an old token.
+    check_access(file)?;
+    let file = with_digest(file, CLIENT, client_sha256)?;
+    let file = with_digest(&file, ADMIN, admin_sha256)?;
+    check_access(&file)?;
+    Ok(file)
+}
+
+/// Sets the digest of the entry `name`. The operator may have renamed an entry that already has it.
+fn with_digest(file: &str, name: &str, sha256: &str) -> anyhow::Result<String> {
+    let document = ImDocument::parse(file)?;
+    let tokens = document.get("tokens");
+    let entries: Vec<&Item> = (0_usize..)
+        .map_while(|position| tokens?.get(position))
+        .collect();
+    let has_name = |entry: &&Item| entry.get("name").and_then(Item::as_str) == Some(name);
+    let is_current = |entry: &&Item| {
+        let digest = entry.get("sha256").and_then(Item::as_str);
+        digest.is_some_and(|digest| digest.eq_ignore_ascii_case(sha256))
+    };
+    let named = entries.iter().copied().find(has_name);
+    let entry = named.or_else(|| entries.iter().copied().find(is_current));
+    let Some(entry) = entry else {
+        bail!(
+            "no entry of [[tokens]] has the name \"{name}\" or the digest of that token\n\
+             set sha256 = \"{sha256}\" in the token's entry, or add an entry with it; to keep the token revoked, \
+             give that entry an `expires` in the past"
+        );
+    };
+    let mut edited = file.to_owned();
+    if !is_current(&entry) {
+        let span = entry.get("sha256").and_then(Item::span);
+        let span = span.context("the parser reports no position of sha256")?;
+        edited.replace_range(span, &format!("\"{sha256}\""));
     }
-    file
+    Ok(edited)
 }
 
 /// Returns a certificate for `host` with its CA. The CA's key is discarded, so that it can sign no
@@ -274,20 +306,79 @@ mod tests {
         assert!(validity.unwrap().end > SystemTime::now() + thousand_years);
     }
 
+    /// In these files, `CLIENT` and `ADMIN` stand for the values of the two digests.
+    const CLIENT_ENTRY: &str =
+        "[[tokens]]\nname = \"client\"\nsha256 = CLIENT\nrights = [\"read\"]\ntenants = [\"*\"]\n";
+    const ADMIN_ENTRY: &str =
+        "[[tokens]]\nname = \"admin\"\nsha256 = ADMIN\nrights = [\"admin\"]\ntenants = [\"*\"]\n";
+    const REORDERED: &str = r#"# Schlüssel für name = "client"
+[[tenants]]
+name = "client"
+
+[[ tokens ]] # the routers
+  'sha256'=CLIENT # rotated in May
+  tenants = ["*"]
+  rights = ["read"]
+  "name" = 'client'
+"#;
+    const INLINE: &str = r#"tokens = [
+  { rights = ["admin"], sha256 = ADMIN, tenants = ["*"], name = "admin" }, # ours
+  { name = "cli\u0065nt", sha256 = CLIENT, rights = ["read"], tenants = ["*"] },
+]"#;
+
+    /// Returns a file with the digests of two tokens, between these quotes.
+    fn filled(file: &str, quote: &str, client: &str, admin: &str) -> String {
+        let value = |token: &str| format!("{quote}{}{quote}", token_sha256(token));
+        file.replace("CLIENT", &value(client))
+            .replace("ADMIN", &value(admin))
+    }
+
+    fn rotated(file: &str, client: &str, admin: &str) -> anyhow::Result<String> {
+        with_digests(file, &token_sha256(client), &token_sha256(admin))
+    }
+
     #[test]
-    fn new_token_changes_only_its_digest_in_the_access_file() {
-        let [old, new, admin, own] = ["old", "new", "admin", "own"].map(token_sha256);
-        let added = TokenEntry::for_all_tenants("own", &["read"])
-            .to_toml(&own)
-            .unwrap();
-        let stored = access_file(&old, &admin).unwrap() + &added;
-        let expected = access_file(&new, &admin).unwrap() + &added;
-        assert_eq!(with_digests(&stored, &new, &admin), expected);
-        assert_eq!(
-            with_digests(&added, &new, &admin),
-            added,
-            "revoked tokens stay out"
-        );
+    fn new_tokens_change_only_their_digests_however_the_file_was_saved() {
+        let own = TokenEntry::for_all_tenants("own", &["read"]);
+        let own = own.to_toml(&token_sha256("own")).unwrap();
+        let plain = format!("{own}{CLIENT_ENTRY}\n{ADMIN_ENTRY}");
+        for file in [
+            plain.replace('\n', "\r\n"),
+            format!("\u{feff}{plain}"),
+            format!("{REORDERED}{ADMIN_ENTRY}"),
+            INLINE.to_owned(),
+            plain,
+        ] {
+            for quote in ["\"", "'", "\"\"\"", "'''"] {
+                let stored = filled(&file, quote, "a", "b");
+                assert_eq!(rotated(&stored, "a", "b").unwrap(), stored);
+                let expected = filled(&file, "\"", "c", "d");
+                assert_eq!(rotated(&stored, "c", "d").unwrap(), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn rotation_fails_if_the_old_token_would_stay_or_the_new_one_be_refused() {
+        let renamed = CLIENT_ENTRY.replace("client", "routers");
+        let twin = CLIENT_ENTRY.replace("CLIENT", &format!("'{}'", token_sha256("twin")));
+        for (client_entries, cause) in [
+            (String::new(), "no entry"),
+            (renamed.clone(), "no entry"),
+            (format!("{twin}{CLIENT_ENTRY}"), "name: is already used"),
+            (
+                format!("{CLIENT_ENTRY}{renamed}"),
+                "sha256: is already used",
+            ),
+            (CLIENT_ENTRY.replace("sha256 = CLIENT\n", ""), "sha256"),
+            (CLIENT_ENTRY.replace("]]", "]"), "line 1"),
+        ] {
+            let stored = filled(&format!("{client_entries}{ADMIN_ENTRY}"), "'", "a", "b");
+            let error = rotated(&stored, "c", "b").unwrap_err().to_string();
+            assert!(error.contains(cause), "{stored}: {error}");
+        }
+        let stored = filled(&format!("{renamed}{ADMIN_ENTRY}"), "'", "a", "b");
+        assert_eq!(rotated(&stored, "a", "b").unwrap(), stored);
     }
 
     #[test]
