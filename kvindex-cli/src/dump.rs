@@ -1,12 +1,14 @@
 //! `kvindex dump`: prints the blocks in the data directory of a stopped node.
 
 use std::io::{BufWriter, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use kvindex_core::KvIndex;
 use kvindex_core::internal::{HeldBlock, Namespace};
+use kvindex_server::cluster::DirectoryCopy;
 use kvindex_server::config::{Config, Flags};
 use serde_json::json;
 
@@ -32,13 +34,13 @@ pub(crate) fn run(args: &DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
     let config = loaded
         .map_err(|error| failure::usage(format!("configuration: {error}")))?
         .config;
-    let Some(folder) = &config.cluster.data_dir else {
+    let Some(folder) = config.cluster.data_dir.clone() else {
         return Err(failure::usage(
             "no data directory; set --data-dir, or --config to the node's file",
         ));
     };
-    let read = tokio::runtime::Runtime::new()?.block_on(kvindex_server::read_data_dir(&config));
-    let index = read.with_context(|| format!("cannot read {}", folder.display()))?;
+    let index = read_copy(&folder, config);
+    let index = index.with_context(|| format!("cannot read {}", folder.display()))?;
     let mut out = BufWriter::new(std::io::stdout().lock());
     if !args.totals {
         print_blocks(&index, output, &mut out)?;
@@ -46,6 +48,19 @@ pub(crate) fn run(args: &DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
     print_totals(&index, output, &mut out)?;
     out.flush()?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the index that is stored in `folder`, and leaves the folder unchanged.
+fn read_copy(folder: &Path, mut config: Config) -> anyhow::Result<Arc<KvIndex>> {
+    let copy = DirectoryCopy::create(folder)?;
+    config.cluster.data_dir = Some(copy.path().to_owned());
+    let read = tokio::runtime::Runtime::new()?.block_on(kvindex_server::read_data_dir(&config));
+    read.map_err(|error| {
+        // Name the user's files, because their copies are about to be deleted.
+        let message = failure::message(&error.into());
+        let copied = copy.path().display().to_string();
+        anyhow!(message.replace(&copied, &folder.display().to_string()))
+    })
 }
 
 fn print_blocks(index: &KvIndex, output: Output, out: &mut impl Write) -> std::io::Result<()> {

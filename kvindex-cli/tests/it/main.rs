@@ -13,6 +13,7 @@ mod demo_stay;
 mod discover;
 mod discover_memory;
 mod doctor;
+mod dump;
 mod explain;
 mod habits;
 mod help;

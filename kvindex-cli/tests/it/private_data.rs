@@ -9,11 +9,11 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::{Signal, command_without_settings};
 use serde_json::json;
 
-use crate::node::{Folder, KVINDEX, run};
+use crate::node::{Folder, KVINDEX};
 use crate::stored_data::VERSION_1;
 
 /// Returns a path and everything below it.
-fn tree(path: &Path) -> Vec<PathBuf> {
+pub(crate) fn tree(path: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten();
     let below = entries.flat_map(|entry| tree(&entry.unwrap().path()));
     std::iter::once(path.to_owned()).chain(below).collect()
@@ -95,7 +95,7 @@ fn directory_with_other_files_keeps_its_mode() {
 
 /// Only root can give the files away. For other users, the test shows that the owner stays.
 #[test]
-fn dump_by_root_leaves_the_files_to_their_owner() {
+fn node_of_root_leaves_the_files_to_their_owner() {
     const SERVICE_USER: u32 = 65_532;
     let directory = VERSION_1.directory("segments-snapshots");
     let root = Path::new(&directory.path);
@@ -103,8 +103,8 @@ fn dump_by_root_leaves_the_files_to_their_owner() {
         let _ = chown(path, Some(SERVICE_USER), None);
     }
     let owner = root.metadata().unwrap().uid();
-    let dumped = run(&[&["dump", "--totals"], &directory.flags()[..]].concat());
-    assert_eq!(dumped.code, 0, "{dumped:?}");
+    let node = KVINDEX.serve(&directory.flags());
+    assert!(node.end(Signal::TERM).success());
     for path in tree(root) {
         assert_eq!(path.metadata().unwrap().uid(), owner, "{path:?}");
     }

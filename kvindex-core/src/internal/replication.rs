@@ -36,7 +36,8 @@ pub mod log_store {
     pub use crate::replication::log_store::SledBackend;
     pub use crate::replication::log_store::{
         BackendKind, DiskFault, DiskSpace, LogBackend, LogChange, LogError, LogStore,
-        MemoryBackend, SegmentBackend, StateField, StoredShard, WriteMode, stored_backend,
+        MemoryBackend, SegmentBackend, StateField, StoredShard, WriteMode, lock_for_reading,
+        stored_backend,
     };
 }
 

@@ -13,8 +13,8 @@ const ROOT: u32 = 0;
 
 /// Opens a file, which is private if the options create it.
 ///
-/// If root runs a command such as `kvindex dump` on a node's directory, the file goes to the owner
-/// of its folder. The node could otherwise not read it.
+/// If root runs a command such as `kvindex cluster recover` on a node's directory, the file goes to
+/// the owner of its folder. The node could otherwise not read it.
 pub(crate) fn open_private(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     let file = options.mode(FILE_MODE).open(path)?;
     if file.metadata()?.uid() == ROOT

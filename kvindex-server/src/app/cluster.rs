@@ -215,7 +215,8 @@ fn create_with_peers(
 }
 
 /// Returns the index that a stopped node has stored in `server.data_dir`. Contacts no other node
-/// and no engine.
+/// and no engine. Writes to the directory; a [`DirectoryCopy`](crate::cluster::DirectoryCopy) keeps
+/// the original unchanged.
 ///
 /// # Errors
 /// Returns an error if the directory holds no data, is in use or is damaged.

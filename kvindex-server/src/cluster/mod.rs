@@ -43,6 +43,7 @@ pub use peers::transport::GrpcTransport;
 pub(crate) use peers::transport::NoPeers;
 pub use readiness::NotReady;
 pub use settings::{ClusterSettings, SnapshotContent};
+pub use state::copy::{DirectoryCopy, DirectoryCopyError};
 pub use state::identity::{IdentityError, NodeRecord};
 pub use state::machine::{ApplyObserver, NodeStateMachine};
 pub use state::storage::{DataDirectory, InMemory, NodeStorage, StorageError};

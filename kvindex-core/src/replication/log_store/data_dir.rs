@@ -286,6 +286,29 @@ fn lock(path: &Path) -> Result<DirectoryLock, LogError> {
     }
 }
 
+/// Keeps nodes from opening the log in `path` until the returned files are closed. Changes nothing,
+/// and needs no write permission.
+///
+/// # Errors
+/// Returns an error if a process has the log open, or if the directory cannot be read.
+pub fn lock_for_reading(path: &Path) -> Result<Vec<File>, LogError> {
+    let mut locks = Vec::new();
+    for locked in [path.to_owned(), path.join(LOCK)] {
+        let file = match File::open(locked) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(refused(path, format!("cannot be read: {error}"))),
+        };
+        // Ignore other errors, because no node can run on a file system without locks.
+        if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+            let path = path.to_owned();
+            return Err(LogError::InUse { path });
+        }
+        locks.push(file);
+    }
+    Ok(locks)
+}
+
 /// Returns the marker, or `None` if the directory contains at most the files of an interrupted
 /// creation.
 fn read_marker(path: &Path) -> Result<Option<Marker>, LogError> {

@@ -52,7 +52,7 @@ mod suite_test;
 pub use self::sled::SledBackend;
 pub use backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 pub use committer::{LogStore, WriteMode};
-pub use data_dir::stored_backend;
+pub use data_dir::{lock_for_reading, stored_backend};
 pub use disk_watch::{DiskFault, DiskSpace};
 pub use error::LogError;
 pub use memory::MemoryBackend;

@@ -17,8 +17,8 @@ use kvindex_core::replication::ShardId;
 
 use super::identity::{self, IdentityError, NodeRecord};
 
-const LOG: &str = "log";
-const SNAPSHOTS: &str = "snapshots";
+pub(super) const LOG: &str = "log";
+pub(super) const SNAPSHOTS: &str = "snapshots";
 /// File that describes damage detected at runtime. It is inside the log directory, so that it is
 /// moved or deleted with the log.
 const DAMAGE_NOTE: &str = "log/damaged";
