@@ -13,7 +13,7 @@ use kvindex_server::config::{Config, Flags};
 use serde_json::json;
 
 use crate::output::Output;
-use crate::{failure, hashes};
+use crate::{failure, hashes, printable};
 
 /// Arguments of `kvindex dump`.
 #[derive(Debug, clap::Args)]
@@ -91,10 +91,11 @@ fn print_blocks(index: &KvIndex, output: Output, out: &mut impl Write) -> std::i
         if as_json {
             let entry = json!({"worker_id": worker, "dp_rank": rank, "tier": tier.name(), "group": group,
                                    "namespace": namespace, "sequence_hash": hash, "copies": copies});
-            writeln!(out, "{entry}")?;
+            writeln!(out, "{}", printable::json(&entry.to_string()))?;
         } else {
             let namespace = describe(&namespace);
-            let tier = tier.name();
+            let [worker, tier, namespace] =
+                [worker, tier.name(), namespace.as_str()].map(printable::name);
             writeln!(
                 out,
                 "{worker:<24} {rank:>4} {tier:<9} {group:>5} {namespace:<32} {hash} {copies:>6}"

@@ -1,11 +1,13 @@
-//! `kvindex dump` changes no data directory.
+//! `kvindex dump` changes no data directory, and prints no control character.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use kvindex_testkit_node::Finished;
+use kvindex_testkit::http::Request;
+use kvindex_testkit_node::{Finished, Signal};
+use serde_json::json;
 
 use crate::node::{Folder, KVINDEX, kvindex, run};
 use crate::private_data::tree;
@@ -80,4 +82,36 @@ fn error_names_the_original_file() {
     let failed = run(&[&["dump"], &directory.flags()[..]].concat());
     assert_eq!(failed.code, 1, "{failed:?}");
     assert!(failed.err.contains(&log), "{failed:?}");
+}
+
+#[test]
+fn text_from_engines_and_clients_is_escaped() {
+    const HARMFUL: [char; 3] = ['\u{1b}', '\u{9b}', '\u{202e}'];
+    let folder = Folder::new("escaped");
+    let data = folder.file("data");
+    let node = KVINDEX.serve(&["--data-dir", &data]);
+    let post = |path: &str, body: serde_json::Value| {
+        let request = Request::post(format!("{}{path}", node.url)).json(&body);
+        let response = request.send_blocking();
+        assert_eq!(response.status, 200, "{response:?}");
+    };
+    // Names in a registration must not have control characters, but may change the text direction.
+    let name = "a\u{202e}b";
+    post(
+        "/v1/workers",
+        json!({"worker_id": name, "model": name, "tenant": name}),
+    );
+    let text = "a\u{1b}[2J\n\u{9b}b";
+    let event = json!({"type": "stored", "block_hashes": [1], "token_ids": vec![7; 16], "block_size": 16,
+        "medium": text, "lora_name": text});
+    post(
+        "/v1/publish",
+        json!({"worker_id": name, "generation": 1, "seq": 0, "events": [event]}),
+    );
+    assert!(node.end(Signal::TERM).success());
+    for (format, lines) in [("table", 3), ("json", 2)] {
+        let dumped = run(&["dump", "--data-dir", &data, "--output", format]);
+        assert_eq!(dumped.out.lines().count(), lines, "{dumped:?}");
+        assert!(!dumped.out.contains(HARMFUL), "{dumped:?}");
+    }
 }
