@@ -72,7 +72,8 @@ pub use requests::parts::{
     CauseText, Edit, HYBRID_LIMIT, PartChange, PartKind, PartPath, RequestPart, Section, changes,
 };
 pub use requests::prompt::{
-    HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,
+    HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, SKIPS_CACHE,
+    TOO_SHORT,
 };
 pub use requests::transfer_options::TransferOptions;
 pub use requests::truncation::Truncation;

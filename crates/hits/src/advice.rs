@@ -2,7 +2,7 @@
 //! remedies. A *bin* counts the prompt tokens with one cache outcome, such as reused or evicted.
 //! The *curve* estimates the hit rate for other cache sizes.
 
-use kvindex_engines::{BlindReason, TOO_SHORT};
+use kvindex_engines::{BlindReason, SKIPS_CACHE, TOO_SHORT};
 use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent};
 
 use super::counts::{Bin, HitCounts, ratio};
@@ -614,6 +614,10 @@ fn remedy_without_match(reason: &str) -> &'static str {
         }
         Some(BlindReason::NewCredential) => {
             "An API key is matched only after an engine has accepted it. Reuse keys between requests."
+        }
+        None if reason == SKIPS_CACHE => {
+            "These requests make the engine compute their whole prompt, for example with `prompt_logprobs` or `echo`. \
+             Leave such fields out unless the client needs the prompt's log probabilities."
         }
         _ => {
             "kvindex cannot know the tokens of such requests. It routes them by their text and by the load. If \

@@ -1,5 +1,5 @@
-//! Reads a request's scheduling inputs other than its prompt: number of sequences, output length
-//! and priority.
+//! Reads a request's scheduling inputs other than its prompt: number of sequences, output length,
+//! priority, and how much of the prompt an engine may take from its cache.
 
 use kvindex_core::EngineKind;
 use kvindex_engines::json::{for_each_field, for_each_item, integer, item_at};
@@ -42,6 +42,10 @@ pub(crate) struct Demand {
     /// Whether the answer must have the log probabilities of the prompt's tokens. Only the engine
     /// that computes the prompt has them.
     pub(crate) scores_prompt: bool,
+    /// Whether vLLM computes the whole prompt, whatever it has cached.
+    skips_vllm_cache: bool,
+    /// The token from which SGLang computes the prompt, whatever it has cached.
+    sglang_cache_end: Option<usize>,
     /// The requested truncation. Only vLLM applies it.
     truncation: Truncation,
     /// The values of the `priority` field and of vLLM's priority header.
@@ -66,6 +70,8 @@ impl Default for Demand {
             prompts: 1,
             shorter_prompts_bytes: 0,
             scores_prompt: false,
+            skips_vllm_cache: false,
+            sglang_cache_end: None,
             truncation: Truncation::Never,
             body_priority: None,
             header_priority: None,
@@ -110,6 +116,8 @@ impl Demand {
             prompts: list.count,
             shorter_prompts_bytes: list.shorter_bytes,
             scores_prompt: scores_prompt(api, body),
+            skips_vllm_cache: skips_vllm_cache(api, body),
+            sglang_cache_end: sglang_cache_end(api, body),
             truncation: Truncation::read(api, body),
             body_priority: body.text("priority").and_then(integer),
             header_priority: None,
@@ -119,6 +127,16 @@ impl Demand {
     /// Returns how an engine of this kind truncates the request's prompts.
     pub(crate) fn truncation_at(&self, kind: EngineKind) -> Truncation {
         self.truncation.at(kind)
+    }
+
+    /// Returns how many tokens of the prompt an engine of this kind may take from its cache; `None`
+    /// if the request sets no limit.
+    pub(crate) fn reusable_tokens_at(&self, kind: EngineKind) -> Option<usize> {
+        match kind {
+            EngineKind::Vllm => self.skips_vllm_cache.then_some(0),
+            EngineKind::Sglang => self.sglang_cache_end,
+            _ => None,
+        }
     }
 
     /// Adds the value of [`VLLM_PRIORITY_HEADER`].
@@ -157,6 +175,49 @@ fn scores_prompt(api: Option<Api>, body: &RequestBody) -> bool {
     is_set(sampling_option(api, body, "prompt_logprobs"))
         || has("echo") && has("logprobs")
         || has("return_logprob") && starts_in_prompt
+}
+
+/// Returns true if vLLM reads no cache for the request. Source: `skip_reading_prefix_cache` in its
+/// `sampling_params.py`, and `to_sampling_params` of its chats and completions.
+fn skips_vllm_cache(api: Option<Api>, body: &RequestBody) -> bool {
+    let option = |name: &str| sampling_option(api, body, name).filter(|json| *json != "null");
+    let has = |name: &str| option(name).is_some();
+    let echoes = option("echo").is_some_and(is_true);
+    match api {
+        Some(Api::Completions) => has("prompt_logprobs") || echoes && has("logprobs"),
+        // With `echo`, a chat's `top_logprobs` apply to its prompt, and their default of 0 counts.
+        Some(Api::Chat) => has("prompt_logprobs") || echoes,
+        Some(Api::VllmGenerate) => match option("skip_reading_prefix_cache") {
+            Some(json) => is_true(json),
+            None => has("prompt_logprobs") || has("prompt_logprob_token_ids"),
+        },
+        Some(Api::Messages | Api::Responses | Api::SglangGenerate) | None => false,
+    }
+}
+
+/// Returns the token at which SGLang ends the cache hit of the request's first prompt, if there is
+/// one. Source: `init_next_round_input` in its `schedule_batch.py`, and `serving_completions.py`.
+fn sglang_cache_end(api: Option<Api>, body: &RequestBody) -> Option<usize> {
+    // In a batch, a field may have one value for each prompt.
+    let first = |name: &str| {
+        let json = body.text(name)?;
+        Some(item_at(json, 0).unwrap_or(json))
+    };
+    let is_on = |name: &str| first(name).is_some_and(is_true);
+    match api? {
+        Api::Completions if is_on("echo") && is_on("logprobs") => Some(0),
+        Api::SglangGenerate if is_on("positional_embed_overrides") => Some(0),
+        Api::SglangGenerate if is_on("return_logprob") => {
+            usize::try_from(integer(first("logprob_start_len")?)?).ok()
+        }
+        _ => None,
+    }
+}
+
+/// Returns true if an engine takes this JSON text for true.
+fn is_true(json: &str) -> bool {
+    let word = json.trim_matches('"');
+    word != "null" && word != "0" && !word.eq_ignore_ascii_case("false")
 }
 
 /// Returns the JSON text of a sampling option. The generate APIs of vLLM and SGLang nest these
@@ -325,6 +386,44 @@ mod tests {
             let demand = read(api, text);
             assert_eq!(demand.truncation_at(EngineKind::Vllm), expected, "{text}");
             assert_eq!(demand.truncation_at(EngineKind::Sglang), Truncation::Never);
+        }
+    }
+
+    #[test]
+    fn cache_is_skipped_only_where_the_engine_skips_it() {
+        let [completions, chat, messages] = [Api::Completions, Api::Chat, Api::Messages];
+        let [vllm, sglang] = [Api::VllmGenerate, Api::SglangGenerate];
+        let [all, none] = [None, Some(0)];
+        #[rustfmt::skip]
+        let cases = [
+            (completions, "{}", [all, all]),
+            (completions, r#"{"prompt_logprobs": 0}"#, [none, all]),
+            (completions, r#"{"prompt_logprobs": null, "logprobs": 5}"#, [all, all]),
+            (completions, r#"{"echo": true}"#, [all, all]),
+            (completions, r#"{"echo": true, "logprobs": 0}"#, [none, all]),
+            (completions, r#"{"echo": 1, "logprobs": 1}"#, [none, none]),
+            (completions, r#"{"echo": false, "logprobs": 1}"#, [all, all]),
+            (chat, r#"{"prompt_logprobs": 1}"#, [none, all]),
+            (chat, r#"{"echo": true}"#, [none, all]),
+            (chat, r#"{"logprobs": true, "top_logprobs": 5}"#, [all, all]),
+            (messages, r#"{"prompt_logprobs": 1}"#, [all, all]),
+            (vllm, r#"{"sampling_params": {"prompt_logprobs": 0}}"#, [none, all]),
+            (vllm, r#"{"sampling_params": {"prompt_logprobs": null}}"#, [all, all]),
+            (vllm, r#"{"sampling_params": {"prompt_logprob_token_ids": [1]}}"#, [none, all]),
+            (vllm, r#"{"sampling_params": {"skip_reading_prefix_cache": true}}"#, [none, all]),
+            (vllm, r#"{"sampling_params": {"prompt_logprobs": 1, "skip_reading_prefix_cache": false}}"#, [all, all]),
+            (sglang, r#"{"return_logprob": true}"#, [all, all]),
+            (sglang, r#"{"logprob_start_len": 0}"#, [all, all]),
+            (sglang, r#"{"return_logprob": true, "logprob_start_len": -1}"#, [all, all]),
+            (sglang, r#"{"return_logprob": true, "logprob_start_len": 0}"#, [all, none]),
+            (sglang, r#"{"return_logprob": [true], "logprob_start_len": [40]}"#, [all, Some(40)]),
+            (sglang, r#"{"positional_embed_overrides": {"positions": [1]}}"#, [all, none]),
+        ];
+        for (api, text, expected) in cases {
+            let demand = read(Some(api), text);
+            let kinds = [EngineKind::Vllm, EngineKind::Sglang];
+            let reusable = kinds.map(|kind| demand.reusable_tokens_at(kind));
+            assert_eq!(reusable, expected, "{text}");
         }
     }
 

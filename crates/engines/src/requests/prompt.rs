@@ -21,6 +21,9 @@ pub const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
 /// The reason that a router reports when it does not look up a prompt in the index, because even a
 /// cache hit would save too little.
 pub const TOO_SHORT: &str = "too_short";
+/// The reason that a router reports when it does not look up a prompt in the index, because the
+/// request makes the engine compute all of it.
+pub const SKIPS_CACHE: &str = "skips_cache";
 /// The media fields of SGLang's native API. The prompt text contains placeholders for the media,
 /// and a prefix match ends at the first placeholder.
 const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];

@@ -172,6 +172,33 @@ impl PreparedPrompt {
         self
     }
 
+    /// Shortens the query to the tokens that the engine may take from its cache.
+    fn limit_query(&mut self, reusable_tokens: usize) {
+        let Some(query) = &mut self.query else {
+            return;
+        };
+        let bytes = reusable_tokens.saturating_mul(4);
+        let blocks = reusable_tokens / query.block_size.max(1) as usize;
+        if query.token_ids_le.len() <= bytes && query.sequence_hashes.len() <= blocks {
+            return;
+        }
+        query.token_ids_le.truncate(bytes);
+        query.sequence_hashes.truncate(blocks);
+        self.outcome = Coverage::Partial(MatchedPart::FirstTokens);
+        if query.token_ids_le.is_empty() && query.sequence_hashes.is_empty() {
+            self.outcome = Coverage::SkipsCache;
+            *query = v1::Prompt {
+                model: query.model.clone(),
+                lora_name: query.lora_name.clone(),
+                ..v1::Prompt::default()
+            };
+        }
+        // A short hit is now no evidence against the ids or the known prefix.
+        self.source = None;
+        self.id_check = None;
+        self.history = None;
+    }
+
     /// Adds tokens or hashes to the query, and returns the outcome.
     fn add_rendered(&mut self, rendered: Rendered, request: &PromptRequest) -> Coverage {
         let query = self.query.get_or_insert_default();
@@ -299,6 +326,14 @@ impl Pipeline {
                 .await
         };
         let mut prepared = prepared.limited(request, engines);
+        // Such a prompt is rendered all the same, because its length counts as load.
+        if let Some(tokens) = request.demand.reusable_tokens_at(engines.kind()) {
+            prepared.limit_query(tokens);
+            if tokens == 0 {
+                // The engine of its conversation is no better than another.
+                return prepared;
+            }
+        }
         prepared.turn = self.begin_turn(request, engines, &prepared, &prompt);
         // Skip conversation affinity for a batch of prompts, because the other prompts do not
         // continue the first one.

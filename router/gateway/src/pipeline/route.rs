@@ -446,8 +446,11 @@ impl Routing<'_> {
         self.engines = current;
         let (response, reservation) = scheduled.map_err(|error| self.no_route(&error))?;
         match response.blind() {
-            // Short prompts are not looked up, so the state of the index does not matter.
-            _ if self.prompt.outcome == Coverage::TooShort => {}
+            // These prompts are not looked up, so the state of the index does not matter.
+            _ if matches!(
+                self.prompt.outcome,
+                Coverage::TooShort | Coverage::SkipsCache
+            ) => {}
             v1::BlindReason::Unspecified => {}
             v1::BlindReason::NotIndexed => self.prompt.set_blind(BlindReason::NotIndexed),
             v1::BlindReason::Suspect => self.prompt.set_blind(BlindReason::Suspect),

@@ -100,7 +100,7 @@ impl GatewayStatus {
             Coverage::Matched | Coverage::Partial(_) => {
                 self.matched_tokens.inc_by(pick.matched);
             }
-            Coverage::TooShort | Coverage::NotUnderstood(_) => {}
+            Coverage::TooShort | Coverage::SkipsCache | Coverage::NotUnderstood(_) => {}
         }
         self.duration.observe(pick.took.as_secs_f64());
         let mut last_picks = self.last_picks.lock();

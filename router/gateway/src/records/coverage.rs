@@ -2,7 +2,7 @@
 //! docs/router/reference/log.md lists the reasons.
 
 pub(crate) use kvindex_engines::BlindReason;
-use kvindex_engines::{PartialPrompt, TOO_SHORT};
+use kvindex_engines::{PartialPrompt, SKIPS_CACHE, TOO_SHORT};
 
 /// How much of a request's prompt was looked up in the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,6 +13,8 @@ pub(crate) enum Coverage {
     Partial(MatchedPart),
     /// The lookup was skipped, because tokenizing would take longer than a cache hit could save.
     TooShort,
+    /// The lookup was skipped, because the engine reads no cache for this request.
+    SkipsCache,
     /// No reliable lookup result is available.
     Blind(BlindReason),
     /// The request has no prompt that the gateway can find.
@@ -43,7 +45,7 @@ impl Coverage {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Matched => "matched",
-            Self::Partial(_) | Self::TooShort | Self::Blind(_) => "estimated",
+            Self::Partial(_) | Self::TooShort | Self::SkipsCache | Self::Blind(_) => "estimated",
             Self::NotUnderstood(_) => "not_understood",
         }
     }
@@ -54,6 +56,7 @@ impl Coverage {
             Self::Matched => None,
             Self::Partial(part) => Some(part.into()),
             Self::TooShort => Some(TOO_SHORT),
+            Self::SkipsCache => Some(SKIPS_CACHE),
             Self::Blind(reason) => Some(reason.into()),
             Self::NotUnderstood(request) => Some(request.into()),
         }
@@ -63,7 +66,7 @@ impl Coverage {
     /// have helped.
     pub(crate) fn unknown(self) -> Option<&'static str> {
         match self {
-            Self::Matched | Self::Partial(_) | Self::TooShort => None,
+            Self::Matched | Self::Partial(_) | Self::TooShort | Self::SkipsCache => None,
             Self::Blind(_) | Self::NotUnderstood(_) => self.reason(),
         }
     }

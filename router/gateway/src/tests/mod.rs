@@ -27,6 +27,7 @@ mod rig;
 mod router_lifetime;
 mod sessions;
 mod short_prompts;
+mod skipped_cache;
 mod traffic;
 mod transfer_options;
 mod unlisted_names;
