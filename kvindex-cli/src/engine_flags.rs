@@ -31,7 +31,7 @@ pub(crate) fn command_advice(kind: EngineKind, events: EventAdvice) -> String {
     );
     if let Some(registration) = events.registration() {
         advice += &format!(
-            "\nThen give the node these ports, and --data-parallel-size if the engine has several ranks:\n  {registration}"
+            "\nThen give the node these ports. For an engine with several ranks, `kvindex register` also needs --data-parallel-size:\n  {registration}"
         );
     }
     if events != EventAdvice::BindAll {

@@ -17,7 +17,7 @@ use crate::awaited::names;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) const REMEDY: &str = "list each engine by its own address; on Kubernetes, select the pods with --discovery-pod-selector in place of their Service";
+pub(crate) const REMEDY: &str = "list each engine by its own address; on Kubernetes, select the pods in place of their Service, under [discovery] in the file of --config";
 
 /// Returns a warning if an engine's host name resolves to several addresses. Uses the local
 /// resolver, and skips names that do not resolve.

@@ -324,7 +324,7 @@ fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
              there are many, perhaps the router ignores the answers, weighs them too little, or gets them after its \
              timeout. It may also use another tokenizer or chat template than the engine, or omit the header \
              x-data-parallel-rank. Or a worker has another engine's event endpoint, or engines that only decode lack \
-             --role decode. Send a new prompt to one engine, and see which worker `kvindex match --request FILE` names.",
+             their role (`kvindex register --role decode`). Send a new prompt to one engine, and see which worker `kvindex match --request FILE` names.",
         )
     };
     Some(HitFinding {
@@ -530,7 +530,7 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     } else {
         (
             "Both have counted the same amount of tokens.".into(),
-            "Compare a longer time with --last, because kvindex samples the requests of a busy model.",
+            "Compare a longer time with `kvindex hits --last`, because kvindex samples the requests of a busy model.",
         )
     };
     let message = format!(

@@ -14,6 +14,8 @@
 //! - An engine that answers is registered, even without KV events. Port 5557 is never guessed,
 //!   because with two engines on a machine, one would get the other's blocks.
 
+#[cfg(test)]
+mod advice_test;
 mod announcer;
 mod embedded;
 mod in_process;

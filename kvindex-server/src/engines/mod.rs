@@ -226,7 +226,11 @@ impl Engines {
         worker: &'a WorkerDefinition,
         registered: Option<&'a WorkerDefinition>,
     ) -> BoxFuture<'a, Result<WorkerDefinition, FieldError>> {
-        self.complete_or_advise(worker, registered, ", or give --model and --endpoint")
+        self.complete_or_advise(
+            worker,
+            registered,
+            ", or give `kvindex register` --model and --endpoint",
+        )
     }
 
     /// Like [`Self::complete`], with `advice` after the cause if the engine does not respond.

@@ -94,15 +94,15 @@ pub(crate) enum Handover {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 pub(crate) enum MissingLink {
     #[strum(
-        to_string = "the port of the prefill engine's peer tier is unknown; register it with --peer-port"
+        to_string = "the port of the prefill engine's peer tier is unknown; give it with `kvindex register --replace --peer-port`"
     )]
     UnknownPeerPort,
     #[strum(
-        to_string = "the prefill engine's Mooncake id is unknown; the node must reach its --bootstrap-port"
+        to_string = "the prefill engine's Mooncake id is unknown; the node must reach its bootstrap port, which `kvindex register --replace --bootstrap-port` sets"
     )]
     UnknownEngineId,
     #[strum(
-        to_string = "the prefill response has no kv_transfer_params; unless the engines use NIXL, register them with --connector"
+        to_string = "the prefill response has no kv_transfer_params; unless the engines use NIXL, name their connector with `kvindex register --replace --connector`"
     )]
     NotInResponse,
 }

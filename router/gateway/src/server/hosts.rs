@@ -56,7 +56,7 @@ async fn check_host(
     if is_allowed || check.unknown_host(&request).is_none() {
         return next.run(request).await;
     }
-    let message = "host: a web page could control this name; use an IP address or localhost, \
-        or add the name to the router's --allow-hosts";
+    let message = "host: a web page could control this name; use an IP address or localhost. \
+        Only a router can accept further names, with `kvindex router --allow-hosts`";
     Refusal::new(RefusalReason::OtherOrigin, message).into_response()
 }
