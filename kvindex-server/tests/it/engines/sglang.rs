@@ -150,7 +150,7 @@ async fn metrics_are_read_from_their_own_port_and_missing_ones_are_a_problem() {
             with_engine_states: true,
             ..Default::default()
         };
-        let listed = node.admin.clone().list_workers(request).await;
+        let listed = node.query.clone().list_workers(request).await;
         listed.unwrap().into_inner()
     };
     let wait_for_problem = async |text: &str| {

@@ -214,7 +214,7 @@ impl EligibleEngines {
         if !prefills.is_empty() {
             let message = "the available prefill and decode engines may not form a pair, and SGLang's decode \
                 engines cannot compute a prompt; if their weights are equal, give them the same label \
-                kvindex.io/weights or `--weights`; `kvindex doctor` shows how they differ";
+                kvindex.io/weights, or use `kvindex register --replace --weights`; `kvindex doctor` shows how they differ";
             return Err(Refusal::no_endpoints(message));
         }
         if self
