@@ -25,8 +25,8 @@ x-settings: &settings
   KVINDEX_CLUSTER_PEERS: "node-1:9591,node-2:9591,node-3:9591"
   KVINDEX_DATA_DIR: /var/lib/kvindex/node
   KVINDEX_LOG_FORMAT: json
-  # The next two settings trust every container of this project's network, and every user of this host. For production,
-  # replace them with tokens and TLS: docs/operate/security.md.
+  # The next two settings trust every container of this project's network, every user of this host, and the visitors of
+  # a proxy here. For production, replace them with tokens and TLS: docs/operate/security.md.
   # Allows queries and changes without a token. Calls from the host and from other containers do not come from loopback.
   KVINDEX_ACCESS_REMOTE_CHANGES: "true"
   # Allows a peer port without TLS. It is not published on the host.

@@ -21,8 +21,8 @@ const WEIGHT_FLAGS: [(KvProperty, &[&str]); 3] = [
     (KvProperty::DataType, &["--dtype"]),
     (KvProperty::Quantization, &["--quantization", "-q"]),
 ];
-/// The flags that change the model's own configuration.
-const OVERRIDE_FLAGS: [&str; 8] = [
+/// The vLLM flags that change the model's own configuration.
+const OVERRIDE_FLAGS: [&str; 7] = [
     "--hf-overrides",
     "--hf-config-path",
     "--quantization-config",
@@ -30,7 +30,6 @@ const OVERRIDE_FLAGS: [&str; 8] = [
     "--load-format",
     "--rope-scaling",
     "--rope-theta",
-    "--json-model-override-args",
 ];
 /// The flags that decide a request's tokens. The two engines of a pair each render the request.
 const PROMPT_FLAGS: [&str; 3] = ["--tokenizer", "--tokenizer-revision", "--chat-template"];
@@ -79,6 +78,8 @@ pub(crate) struct EngineFlags {
     /// The container's image, and the volume that has the model's files. They come from the pod's
     /// spec, so they are known for any command line.
     pub(crate) origin: KvIdentity,
+    /// The container's commands that start no engine. One of them may download the model.
+    pub(crate) other_commands: Vec<Vec<String>>,
     /// Settings that could not be read, one sentence each.
     pub(crate) notes: Vec<String>,
 }
@@ -154,7 +155,13 @@ impl EngineFlags {
         group_index: Option<u32>,
     ) -> Option<Self> {
         let commands = shell::commands(arguments, &mut variables);
-        let line = FlagList::find_engine_command(commands, group_index)?;
+        let line = FlagList::find_engine_command(&commands, group_index)?;
+        let starts_no_engine = |words: &Vec<String>| {
+            let other = FlagList::new(words.clone());
+            other.0 != line.0 && other.launch() == Launch::Unknown
+        };
+        let all_words = commands.into_iter().map(|command| command.words);
+        let other_commands = all_words.filter(starts_no_engine).collect();
         let is_sglang = line.is_sglang();
         let mut notes: Vec<String> = line.hidden_flags().into_iter().collect();
         let ranks = if is_sglang {
@@ -199,6 +206,7 @@ impl EngineFlags {
             written_weights: line.written_weights(&mut variables),
             hash_settings,
             origin: KvIdentity::default(),
+            other_commands,
             notes,
         })
     }
@@ -242,11 +250,11 @@ impl FlagList {
     /// Returns the command that most likely starts the engine. A script may contain one command for
     /// the leader pod and one for the follower pods, and choose between them with a condition that
     /// discovery cannot evaluate.
-    fn find_engine_command(commands: Vec<ShellCommand>, group_index: Option<u32>) -> Option<Self> {
+    fn find_engine_command(commands: &[ShellCommand], group_index: Option<u32>) -> Option<Self> {
         let is_follower = group_index.is_some_and(|index| index > 0);
         let lines = commands
-            .into_iter()
-            .map(|command| (Self::new(command.words), command.is_certain));
+            .iter()
+            .map(|command| (Self::new(command.words.clone()), command.is_certain));
         let rated = lines.filter_map(|(line, is_certain)| {
             let fits = is_certain || line.has(&["--headless"]) == is_follower;
             Some(((line.likelihood()?, fits), line))
@@ -394,7 +402,7 @@ impl FlagList {
         settings
     }
 
-    /// Returns the settings of the weights that have a readable value. Assumes no default.
+    /// Returns the settings of the weights that the command line has. Assumes no default.
     fn written_weights(&self, variables: &mut Variables) -> KvIdentity {
         let mut weights = KvIdentity::default();
         if let Some(path) = self.path_as_reported(variables) {
@@ -403,22 +411,30 @@ impl FlagList {
         for (property, flags) in WEIGHT_FLAGS {
             if let Some(value) = self.value(flags)
                 && value != "auto"
-                && !value.contains(UNKNOWN)
             {
-                weights.set(property, value);
+                weights.set(property, readable(value));
             }
         }
-        let flags = [&OVERRIDE_FLAGS[..], &PROMPT_FLAGS].concat();
-        weights.set_overrides(self.settings(&flags));
+        // SGLang reports its overrides itself.
+        if !self.is_sglang() {
+            let flags = [&OVERRIDE_FLAGS[..], &PROMPT_FLAGS].concat();
+            let settings: Vec<_> = self.settings(&flags).collect();
+            let is_unreadable = |(_, value): &(String, Value)| value == KvIdentity::UNREADABLE;
+            if settings.iter().all(is_unreadable) && !settings.is_empty() {
+                weights.set(KvProperty::ModelOverrides, KvIdentity::UNREADABLE);
+            } else {
+                weights.set_overrides(settings);
+            }
+        }
         weights
     }
 
-    /// Returns the readable values of `flags`, each under the name that the engine has for it.
+    /// Returns the values of `flags`, each under the name that the engine has for it.
     fn settings(&self, flags: &[&str]) -> impl Iterator<Item = (String, Value)> {
         let pairs = self.flag_value_pairs(flags).into_iter();
-        pairs.filter(|pair| !pair[1].contains(UNKNOWN)).map(|pair| {
+        pairs.map(|pair| {
             let name = pair[0].trim_start_matches('-').replace('-', "_");
-            (name, pair[1].as_str().into())
+            (name, readable(&pair[1]).into())
         })
     }
 
@@ -746,6 +762,14 @@ fn unreadable(subject: &str, value: &str, expected: &str) -> String {
         )
     } else {
         format!("{subject} is {}, must be {expected}", shown(value))
+    }
+}
+
+fn readable(value: &str) -> &str {
+    if value.contains(UNKNOWN) {
+        KvIdentity::UNREADABLE
+    } else {
+        value
     }
 }
 

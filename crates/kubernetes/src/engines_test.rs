@@ -899,6 +899,9 @@ fn flags_separate_pods_only_if_they_decide_the_kv() {
         ("", "--rope-theta 5", false),
         ("", "--quantization fp8", false),
         ("", "--revision r", false),
+        ("", "--revision $SECRET", false),
+        ("", "--hf-overrides $SECRET", false),
+        ("--revision $SECRET", "--revision $SECRET", true),
         ("", "--load-format dummy", false),
         ("--chat-template /a", "--chat-template /b", false),
         (yarn, &yarn.replace('4', "8"), false),
@@ -916,4 +919,20 @@ fn flags_separate_pods_only_if_they_decide_the_kv() {
             assert_eq!(is_paired, may_pair, "{one} / {other} / {further}");
         }
     }
+}
+
+#[test]
+fn report_of_development_mode_hides_no_flag_of_the_pod() {
+    use kvindex_engines::workers::{KvIdentity, KvProperty, PairProfile, TransferSettings};
+    let profile = |template: &str, has_report: bool| {
+        let mut worker = prefill_worker(&format!("vllm serve m --chat-template {template}"));
+        let mut report = TransferSettings::default();
+        let identity = &mut report.identity;
+        identity.set(KvProperty::ModelOverrides, KvIdentity::DEFAULT);
+        worker.transfer.reported = has_report.then(|| Box::new(report));
+        PairProfile::from_worker(&worker)
+    };
+    let reporting = profile("/a", true);
+    assert!(reporting.conflict(&profile("/b", true)).is_some());
+    assert_eq!(reporting.conflict(&profile("/a", false)), None);
 }

@@ -12,6 +12,7 @@ use kube::{Api, Client, ResourceExt};
 use kvindex_core::internal::EngineRole;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use crate::labels::LLM_D_LABEL;
@@ -44,6 +45,15 @@ pub struct PoolPod {
     pub group: Option<String>,
     /// Whether the pod is its P/D group's proxy rather than an engine.
     pub is_proxy: bool,
+}
+
+/// The pods that an `InferencePool` selects.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PoolPods {
+    /// The pods that serve requests.
+    pub ready: Vec<PoolPod>,
+    /// The UIDs of all selected pods, ready or not.
+    pub uids: HashSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -132,8 +142,8 @@ impl InferencePool {
         watcher::watch_object(pools, name).default_backoff().boxed()
     }
 
-    /// Calls `update` with the ready pods after every change. Runs forever.
-    pub fn watch<'a>(&'a self, update: &'a (dyn Fn(Vec<PoolPod>) + Sync)) -> BoxFuture<'a, ()> {
+    /// Calls `update` with the pods after every change. Runs forever.
+    pub fn watch<'a>(&'a self, update: &'a (dyn Fn(PoolPods) + Sync)) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let client = &self.client;
             let pool = self.name.as_str();
@@ -143,19 +153,19 @@ impl InferencePool {
             let mut pods = stream::pending().boxed();
             loop {
                 tokio::select! {
-                    Some(ready) = pods.next() => update(ready),
+                    Some(selected) = pods.next() => update(selected),
                     Some(object) = pools.next() => match object.map(|object| PoolSpec::from_json(&object?.data["spec"])) {
                         Err(error) => tracing::warn!(pool, %error, "cannot watch the InferencePool; retrying"),
                         Ok(None) => {
                             tracing::warn!(pool, "the InferencePool is missing or invalid; refusing all requests");
                             current = None;
                             pods = stream::pending().boxed();
-                            update(Vec::new());
+                            update(PoolPods::default());
                         }
                         Ok(Some(spec)) if current.as_ref() != Some(&spec) => {
                             tracing::info!(pool, spec.selector, ?spec.ports, "watching the pods of the InferencePool");
                             current = Some(spec.clone());
-                            pods = ready_pods(Api::namespaced(client.clone(), namespace), spec);
+                            pods = watch_pods(Api::namespaced(client.clone(), namespace), spec);
                         }
                         Ok(Some(_)) => {}
                     },
@@ -166,7 +176,7 @@ impl InferencePool {
     }
 }
 
-fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>> {
+fn watch_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, PoolPods> {
     let (store, writer) = reflector::store();
     let events =
         watcher::watcher(api, watcher::Config::default().labels(&spec.selector)).default_backoff();
@@ -179,13 +189,14 @@ fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>>
     let list = move |event| {
         std::future::ready(match event {
             Ok(Event::Init | Event::InitApply(_)) => None,
-            Ok(_) => Some(
-                store
-                    .state()
-                    .iter()
-                    .filter_map(|pod| ready_pod(pod, &spec.ports))
-                    .collect(),
-            ),
+            Ok(_) => {
+                let pods = store.state();
+                let ready = pods.iter().filter_map(|pod| ready_pod(pod, &spec.ports));
+                Some(PoolPods {
+                    ready: ready.collect(),
+                    uids: pods.iter().filter_map(|pod| pod.uid()).collect(),
+                })
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot watch pods; retrying");
                 None

@@ -67,7 +67,7 @@ pub use definition::FoundEngine;
 pub use dp_ranks::DpRanks;
 pub use engines::{Evaluation, evaluate};
 pub use facts::{EngineFacts, KnownFacts};
-pub use inference_pool::{InferencePool, PoolPod};
+pub use inference_pool::{InferencePool, PoolPod, PoolPods};
 pub use mooncake::{MasterNotFound, mooncake_masters};
 pub use nearest::NearTerm;
 pub use objects::KubeObjects;

@@ -173,7 +173,10 @@ impl TransferReport {
                 settings.identity.set(property, text);
             }
         }
-        let mut overrides = vec![("json_model_override_args", &info.json_model_override_args)];
+        let mut overrides = vec![
+            ("json_model_override_args", &info.json_model_override_args),
+            ("load_format", &info.load_format),
+        ];
         // The two engines of a pair each render the request, so their templates must be equal too.
         overrides.extend(role.map(|_| ("chat_template", &info.chat_template)));
         let owned = |(name, value): (&str, &Value)| (name.to_owned(), value.clone());
@@ -194,6 +197,7 @@ pub(crate) struct SglangTransferInfo {
     quantization: Value,
     kv_cache_dtype: Value,
     json_model_override_args: Value,
+    load_format: Value,
     chat_template: Value,
     disaggregation_bootstrap_port: Value,
     disaggregation_transfer_backend: Value,

@@ -57,7 +57,7 @@ pub enum KvProperty {
     Parallelism,
     /// SGLang's `--disaggregation-transfer-backend`.
     TransferBackend,
-    /// The pod's volume that has the model's path, and the containers that fill it.
+    /// The pod's volume that has the model's path, and the containers or commands that fill it.
     ModelFiles,
 }
 
@@ -77,6 +77,8 @@ pub struct KvIdentity(BTreeMap<KvProperty, String>);
 impl KvIdentity {
     /// The value of a property that is known to be unset, so that the engine uses its default.
     pub const DEFAULT: &str = "default";
+    /// The value of a property that is known to be set, for example from a Secret, but not to what.
+    pub const UNREADABLE: &str = "unreadable";
 
     /// Sets a property. A value that is too long or not printable is replaced by its digest, which
     /// keeps it comparable.

@@ -99,14 +99,17 @@ impl PairProfile {
         property: impl Fn(KvProperty) -> Option<&'a str>,
     ) -> Self {
         let has_label = property(KvProperty::Weights).is_some();
-        let is_folder = property(KvProperty::ModelPath).is_some_and(|path| path.starts_with('/'));
+        let path = property(KvProperty::ModelPath);
+        let is_folder = path.is_some_and(|path| path.starts_with('/'));
+        // A long path is stored as a digest, which has no slash.
+        let is_repository = path.is_some_and(|path| !is_folder && path.contains('/'));
         // SGLang reports all its flags along with its version.
         let shows_all_flags =
             software == EngineKind::Sglang && property(KvProperty::EngineVersion).is_some();
         let value = |name: KvProperty| {
             let known = match (name, property(name)) {
-                // All partners have the same label, which stands for the files.
-                (KvProperty::ModelFiles, _) if has_label => None,
+                // All partners have the same label or repository, which stands for the files.
+                (KvProperty::ModelFiles, _) if has_label || is_repository => None,
                 // A folder that is on no volume is part of the image.
                 (KvProperty::ModelFiles, None) if is_folder => property(KvProperty::Image),
                 (KvProperty::ModelOverrides | KvProperty::Quantization, None) => {
@@ -189,6 +192,12 @@ impl PairSettings {
         let values = self.values.iter().zip(&other.values);
         for (property, (own, others)) in COMPARED.into_iter().zip(values) {
             match (own.as_deref(), others.as_deref()) {
+                _ if own == others => {}
+                (Some(KvIdentity::UNREADABLE), _) | (_, Some(KvIdentity::UNREADABLE))
+                    if have_labels => {}
+                (Some(KvIdentity::UNREADABLE), _) | (_, Some(KvIdentity::UNREADABLE)) => {
+                    return Some(PairConflict::OneSided(property));
+                }
                 (Some(own), Some(other)) if differ(property, own, other, connector) => {
                     return Some(match property {
                         KvProperty::ModelFiles => PairConflict::Origin,
@@ -249,7 +258,6 @@ fn selects_weights(property: KvProperty, value: &str) -> bool {
 /// connector cannot bridge.
 fn differ(property: KvProperty, own: &str, other: &str, connector: Option<Connector>) -> bool {
     match (property, own, other) {
-        _ if own == other => false,
         // The cache then has the model's data type, which is never a quantized one.
         (KvProperty::KvCacheType, "auto", named) | (KvProperty::KvCacheType, named, "auto") => {
             !matches!(named, "bfloat16" | "float16")

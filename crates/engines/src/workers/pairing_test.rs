@@ -80,6 +80,9 @@ fn equal_labels_excuse_the_origin_of_the_files_and_what_only_one_engine_shows() 
         ["revision=default", "revision=b"],
         ["revision=main", "revision=b"],
         ["", "model_overrides=b"],
+        ["revision=default", "revision=unreadable"],
+        ["model_overrides=default", "model_overrides=unreadable"],
+        ["model_overrides=b", "model_overrides=unreadable"],
         ["", "quantization=fp8"],
         ["data_type=auto", "data_type=float16"],
     ] {
@@ -102,6 +105,8 @@ fn spellings_and_settings_of_a_role_separate_no_engines() {
         ["kv_cache_type=auto", "kv_cache_type=bfloat16"],
         ["model_path=org/m image=a", "model_path=org/m image=b"],
         ["model_files=a image=a", "model_files=a image=b"],
+        ["model_path=org/m model_files=a", "model_path=org/m"],
+        ["revision=unreadable", "revision=unreadable"],
         ["parallelism=1", "parallelism=8"],
         [
             "max_model_len=8 block_size=16",

@@ -35,7 +35,7 @@ use kvindex_net::Host;
 use std::fmt;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{KvProperty, WorkerDefinition};
+use super::{KvIdentity, KvProperty, WorkerDefinition};
 
 /// The properties that must be known, unless the operator has stated with a label that the engines
 /// are equal. A pod shows their defaults only if its command line can hide no flag.
@@ -153,7 +153,10 @@ pub(super) fn for_worker(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> 
     let last_rank = worker.streams.iter().map(|stream| stream.dp_rank).max();
     let last_rank: DpRank = last_rank.ok_or(NoPulls::NoEvents)?;
     if facts.property(KvProperty::Weights).is_none() {
-        let is_unknown = |property: &KvProperty| facts.property(*property).is_none();
+        let is_unknown = |property: &KvProperty| {
+            let value = facts.property(*property);
+            value.is_none_or(|value| value == KvIdentity::UNREADABLE)
+        };
         if let Some(unknown) = REQUIRED.into_iter().find(is_unknown) {
             return Err(NoPulls::UnknownIdentity(unknown));
         }
@@ -167,7 +170,12 @@ pub(super) fn for_worker(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> 
     if !is_reachable(&peer.host, worker) {
         return Err(NoPulls::LocalPeerHost);
     }
-    Ok(PullKey(identity_digest(worker, [])))
+    // The pod's overrides take precedence, but lack those of a configuration file.
+    let overrides = KvProperty::ModelOverrides;
+    let reported = facts.reported.as_deref();
+    let reported = reported.and_then(|report| report.identity.get(overrides));
+    let hidden = reported.filter(|_| reported != facts.property(overrides));
+    Ok(PullKey(identity_digest(worker, hidden)))
 }
 
 fn is_commit(revision: &str) -> bool {

@@ -123,8 +123,17 @@ impl TransferFacts {
     /// Returns the value of a property of the weights or the KV format, if it is known.
     #[must_use]
     pub fn property(&self, property: KvProperty) -> Option<&str> {
-        self.sources()
-            .find_map(|source| source.identity.get(property))
+        let mut values = self.sources();
+        let first = values.find_map(|source| source.identity.get(property));
+        if property != KvProperty::ModelOverrides {
+            return first;
+        }
+        // A pod shows more of these flags than vLLM reports.
+        let pod = self.from_pod.as_deref();
+        let written = pod.and_then(|pod| pod.identity.get(property));
+        let says_more =
+            |value: &&str| ![KvIdentity::DEFAULT, KvIdentity::UNREADABLE].contains(value);
+        written.filter(says_more).or(first)
     }
 
     /// Returns every property that is known, with its value.

@@ -196,11 +196,12 @@ fn with_origin_of_weights(
     // Record where the model's files come from, unless the operator has labelled the weights.
     // Different volumes may hold equal files, which only the operator can know.
     if !transfer::has_weights_label(pod)
-        && let Some(path) = &flags.model_path
-        && let Some(origin) = model_files::origin(spec, container, path)
+        && let Some(origin) = model_files::origin(spec, container, &flags)
     {
         flags.origin.set(KvProperty::ModelFiles, &origin);
     }
+    // The commands may contain credentials, so they are not kept with the pod.
+    flags.other_commands = Vec::new();
     flags
 }
 

@@ -204,3 +204,58 @@ fn env_from_hides_the_values_of_unlisted_variables() {
         assert_eq!(flags.http_port, port, "{sources}");
     }
 }
+
+#[test]
+fn source_of_the_files_counts_wherever_the_pod_shows_it() {
+    let empty = json!({"name": "files", "emptyDir": {}});
+    let claim = json!({"name": "files", "persistentVolumeClaim": {"claimName": "VERSION"}});
+    let serve = "vllm serve /models/m";
+    for (script, variable, volume, differs) in [
+        (
+            format!("aws s3 sync s3://b/VERSION .; {serve}"),
+            "A",
+            &empty,
+            true,
+        ),
+        (
+            format!("hf download VERSION --local-dir=/models; {serve}"),
+            "A",
+            &empty,
+            true,
+        ),
+        (
+            "fetch VERSION /m && vllm serve /m".into(),
+            "A",
+            &empty,
+            true,
+        ),
+        (format!("./fetch.sh; {serve}"), "MODEL_URI", &empty, true),
+        ("vllm serve $(FROM_SECRET)".into(), "A", &claim, true),
+        ("vllm serve --config /c.yaml".into(), "A", &claim, true),
+        (
+            format!("announce VERSION; {serve} --port VERSION"),
+            "MAX_MODEL_LEN",
+            &empty,
+            false,
+        ),
+        ("vllm serve org/m".into(), "A", &claim, false),
+    ] {
+        let pod = json!({
+            "metadata": {"name": "p"},
+            "spec": {
+                "containers": [{
+                    "name": "engine", "command": ["sh", "-c", script],
+                    "env": [{"name": variable, "value": "VERSION"}],
+                    "volumeMounts": [{"name": "files", "mountPath": "/models"}],
+                }],
+                "volumes": [volume],
+            },
+        });
+        let [old, new] = ["1", "2"].map(|version| {
+            let pod = pod.to_string().replace("VERSION", version);
+            let engine = read(pod.parse().unwrap()).containers.remove(0);
+            engine.flags.unwrap().origin
+        });
+        assert_eq!(old != new, differs, "{script}");
+    }
+}

@@ -15,7 +15,7 @@ use kvindex_engines::{AskedEngine, EngineAddress, EngineModel, ModelList, Served
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::NameOwner;
 use kvindex_scheduler::EngineRole;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -369,6 +369,15 @@ pub(super) fn from_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> 
     engines
 }
 
+/// Returns the models of the `registered` engines whose pods have these UIDs.
+pub(super) fn models_of_pods(uids: &HashSet<String>, registered: &[Engine]) -> BTreeSet<String> {
+    let is_selected = |engine: &&Engine| engine.pod.iter().any(|uid| uids.contains(uid));
+    let selected = registered.iter().filter(is_selected);
+    selected
+        .filter_map(|engine| engine.model.indexed.clone())
+        .collect()
+}
+
 /// Returns the address of each group's proxy. If a group has several, all replicas choose the same
 /// one.
 fn proxies_by_group(pods: &[PoolPod]) -> HashMap<&Option<String>, String> {
@@ -485,6 +494,7 @@ mod tests {
             .await;
         let workers = [v1::Worker {
             pod_unready: true,
+            model: "m".into(),
             ..worker("a", address, &[(0, None)])
         }];
         let registered = from_workers(workers.iter(), &table);
@@ -499,6 +509,10 @@ mod tests {
             is_proxy: false,
         }];
         assert!(!from_pods(&pods, &registered)[0].is_withdrawn());
+        // Its model counts only in a pool that selects it.
+        let models = |uid: &str| models_of_pods(&[uid.into()].into(), &registered);
+        assert_eq!(models("a"), ["m".into()].into());
+        assert!(models("b").is_empty());
     }
 
     #[tokio::test]

@@ -24,7 +24,7 @@ use kvindex_client::{Client, v1};
 use kvindex_core::EngineKind;
 use kvindex_core::hash::{HashScheme, ItemForm};
 use kvindex_engines::{EngineCall, EngineClient, EngineReader, ServedModels, UnlistedNames};
-use kvindex_kubernetes::PoolPod;
+use kvindex_kubernetes::PoolPods;
 use kvindex_net::ServerTrust;
 use kvindex_scheduler::EngineRole;
 use parking_lot::RwLock;
@@ -86,11 +86,12 @@ struct FleetState {
     /// The models of the engines that the node's configuration lists, and that have never answered.
     /// A model that only its engine can name is the empty string.
     awaited_models: BTreeSet<String>,
-    /// The models of the workers whose addresses are not usable, and which are in no snapshot.
-    unaddressed_models: BTreeSet<String>,
+    /// Models that may be missing from the snapshot: those of a pool's pods, which may be unready,
+    /// or of the workers whose addresses are not usable.
+    further_models: BTreeSet<String>,
     addresses: Arc<AddressTable>,
     /// The pods of the `InferencePool`. With `None`, every worker with an address is an engine.
-    pods: Option<Vec<PoolPod>>,
+    pods: Option<PoolPods>,
     /// The P/D proxy for prefill and decode engines whose workers specify none.
     default_proxy: Option<String>,
     own_lists: OwnLists,
@@ -278,7 +279,7 @@ impl Fleet {
     }
 
     /// Limits the engines to the endpoints of these pods.
-    pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
+    pub(crate) fn set_pods(&self, pods: PoolPods) {
         let mut state = self.state.write();
         state.pods = Some(pods);
         state.update_engines(&self.scheduler, &self.supervisor);
@@ -314,7 +315,7 @@ impl Fleet {
             let mut engines = selection.engines.iter();
             engines.any(|numbered| numbered.engine.model.has_name(name))
         };
-        let absent = state.awaited_models.iter().chain(&state.unaddressed_models);
+        let absent = state.awaited_models.iter().chain(&state.further_models);
         let further = absent.filter(|name| !name.is_empty() && !is_served(name));
         let models: BTreeSet<_> = selection.distinct_models.iter().chain(further).collect();
         if models.len() > 1 {
@@ -369,12 +370,13 @@ impl FleetState {
     fn update_engines(&mut self, scheduler: &LocalScheduler, supervisor: &Supervisor) {
         let mut engines = engine::from_workers(self.workers.all(), &self.addresses);
         if let Some(pods) = &self.pods {
-            engines = engine::from_pods(pods, &engines);
+            self.further_models = engine::models_of_pods(&pods.uids, &engines);
+            engines = engine::from_pods(&pods.ready, &engines);
         } else {
             let is_unusable = |address: &String| self.addresses.get(address).is_none();
             let workers = self.workers.all();
             let unaddressed = workers.filter(|worker| worker.address.iter().any(is_unusable));
-            self.unaddressed_models = unaddressed.map(|worker| worker.model.clone()).collect();
+            self.further_models = unaddressed.map(|worker| worker.model.clone()).collect();
         }
         let mut known: HashMap<_, _> = self
             .snapshot

@@ -6,7 +6,7 @@
 //! the old name, so only a list that contradicts it keeps vLLM out.
 
 use kvindex_client::v1;
-use kvindex_engines::ModelList;
+use kvindex_engines::{DescribeError, ModelList};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -36,27 +36,39 @@ impl Fleet {
 
     /// Returns true if an engine that answers again may get requests.
     pub(super) async fn has_kept_model(&self, engine: &Engine, key: &ProbeKey) -> bool {
-        if let Some(list) = self.read_list(engine, key).await {
+        if let Ok(list) = self.read_list(engine, key).await {
             return !engine.is_contradicted_by(&list);
         }
-        let needs_list = engine.model.served.is_some() && !engine.model.checks_names();
-        !needs_list || engine.state.health.lock().has_node_list_since_failure()
+        !needs_list(engine) || engine.state.health.lock().has_node_list_since_failure()
     }
 
     /// Keeps an engine out if it lists another model. It may have restarted between two scrapes.
     pub(super) async fn check_model(&self, engine: &Engine, key: &ProbeKey) {
-        if engine.model.served.is_some()
-            && let Some(list) = self.read_list(engine, key).await
-            && engine.is_contradicted_by(&list)
-        {
-            self.record_scrape(engine, Scrape::OtherModel);
+        if engine.model.served.is_none() {
+            return;
+        }
+        match self.read_list(engine, key).await {
+            Ok(list) if engine.is_contradicted_by(&list) => {
+                self.record_scrape(engine, Scrape::OtherModel);
+            }
+            // A proxy or a sidecar answers while the engine behind it restarts.
+            Err(DescribeError::Status(_, status))
+                if needs_list(engine) && matches!(status.as_u16(), 502..=504) =>
+            {
+                self.supervisor.record_unreachable(&engine.state);
+            }
+            _ => {}
         }
     }
 
-    async fn read_list(&self, engine: &Engine, key: &ProbeKey) -> Option<ModelList> {
+    async fn read_list(&self, engine: &Engine, key: &ProbeKey) -> Result<ModelList, DescribeError> {
         let mut asked = engine.next_reading().await;
         asked.headers = key.current_headers().await;
         let list = timeout(CHECK_TIMEOUT, self.reader.list_models(asked)).await;
-        list.ok()?.ok()
+        list.unwrap_or(Err(DescribeError::Timeout))
     }
+}
+
+fn needs_list(engine: &Engine) -> bool {
+    engine.model.served.is_some() && !engine.model.checks_names()
 }

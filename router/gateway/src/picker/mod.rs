@@ -181,7 +181,7 @@ impl Picker {
         let pool = pool.map_err(|error| ServeError::NoKubernetes(error.into()))?;
         let fleet = Arc::clone(&self.pipeline.fleet);
         let listed = Arc::new(Notify::new());
-        fleet.set_pods(Vec::new());
+        fleet.set_pods(kvindex_kubernetes::PoolPods::default());
         let first_list = Arc::clone(&listed);
         let mut tasks = self.pipeline.follow_engines(move || listed.notify_one());
         let pool = Arc::new(pool);

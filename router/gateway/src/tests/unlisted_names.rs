@@ -248,3 +248,17 @@ async fn node_confirms_the_list_of_a_returned_engine_if_only_it_has_the_key() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_restarts_behind_a_proxy_must_list_its_model_again() {
+    let rig = rig_with_owners(Front::Router, gateway_options(), &["sglang"]).await;
+    let worker = &rig.engines[0];
+    for path in ["/v1/models", "/metrics"] {
+        worker.engine.answer(path, StatusCode::BAD_GATEWAY);
+    }
+    wait::until("the router keeps the engine out", async || {
+        rig.fleet.all()[0].state.has_other_model()
+    })
+    .await;
+    assert_eq!(status_for(&rig, "m").await, 503);
+}

@@ -130,7 +130,6 @@ impl Breakers {
             return;
         };
         if engine.metrics != MetricsView::ShowsWork {
-            breaker.rank_silences.clear();
             return;
         }
         let last_work = engine.ranks.iter().filter_map(|work| work.worked_at).max();

@@ -466,6 +466,17 @@ fn streams_at_a_hung_rank_end_as_at_a_hung_engine() {
 }
 
 #[test]
+fn late_scrapes_do_not_restart_the_deadline_of_a_hung_rank() {
+    let mut rig = rig_with_ranks();
+    rig.engines[0].ranks[0].1 = false;
+    for metrics in [Missing, ShowsWork].repeat(160) {
+        rig.engines[0].metrics = metrics;
+        rig.pass(2);
+    }
+    assert_eq!(rig.engines[0].verdicts[0], EndWithError);
+}
+
+#[test]
 fn rank_hangs_only_by_current_counters_and_beside_a_working_rank() {
     for (second_works, metrics) in [(false, ShowsWork), (true, HidesWork), (true, Missing)] {
         let mut rig = rig_with_ranks();

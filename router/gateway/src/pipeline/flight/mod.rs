@@ -163,8 +163,10 @@ impl InFlight {
             cached_tokens: matched.tokens,
             ..prompt
         };
-        let stage = |(target, work): (&RouteTarget, AttemptWork)| {
-            Stage::new(&target.engine, target.rank, work, effort, &attempts)
+        let stage = |(target, work): (&RouteTarget, AttemptWork)| Stage {
+            // vLLM's pooling routes, for example, ignore the header that selects a rank.
+            may_ignore_rank: request.api.is_err(),
+            ..Stage::new(&target.engine, target.rank, work, effort, &attempts)
         };
         let mut stages: Vec<_> = plan.engines().zip([prompt, loaded]).map(stage).collect();
         let called = if is_direct { 1 } else { stages.len() };
@@ -553,6 +555,7 @@ impl InFlight {
         let rank = self.stages.first().and_then(|stage| stage.rank);
         self.end_stages(outcome);
         let mut stage = Stage::new(engine, rank, self.prompt, self.effort, &self.attempts);
+        stage.may_ignore_rank = true;
         stage.begin(&self.attempts);
         // The gateway sent the same body to the new engine, so that engine may wait for the pull's
         // source too.

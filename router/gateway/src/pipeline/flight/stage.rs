@@ -12,6 +12,8 @@ use crate::pipeline::conversations::Destination;
 pub(super) struct Stage {
     pub(super) engine: Arc<Engine>,
     pub(super) rank: Option<u32>,
+    /// Whether the engine may run the request at another rank than `rank`.
+    pub(super) may_ignore_rank: bool,
     pub(super) load: LoadGuard,
     pub(super) work: AttemptWork,
     /// The attempt at the engine's breaker. `None` until the engine is called.
@@ -29,6 +31,7 @@ impl Stage {
         Self {
             engine: Arc::clone(engine),
             rank,
+            may_ignore_rank: false,
             load: engine.state.add_request(effort, &attempts.signals),
             work,
             attempt: None,
@@ -38,7 +41,8 @@ impl Stage {
     /// Records that the engine is called. Does nothing if the attempt is already open.
     pub(super) fn begin(&mut self, attempts: &Attempts) {
         if self.attempt.is_none() {
-            self.attempt = attempts.begin(&self.load, self.work, self.rank);
+            let rank = self.rank.filter(|_| !self.may_ignore_rank);
+            self.attempt = attempts.begin(&self.load, self.work, rank);
         }
     }
 
