@@ -161,12 +161,14 @@ class ListWorkersResponse(_message.Message):
     def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ..., awaited_workers: _Optional[_Iterable[_Union[AwaitedWorker, _Mapping]]] = ..., max_index_bytes: _Optional[int] = ..., open_queries: bool = ...) -> None: ...
 
 class AwaitedWorker(_message.Message):
-    __slots__ = ("worker_id", "reason")
+    __slots__ = ("worker_id", "reason", "model")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     reason: str
-    def __init__(self, worker_id: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    model: str
+    def __init__(self, worker_id: _Optional[str] = ..., reason: _Optional[str] = ..., model: _Optional[str] = ...) -> None: ...
 
 class EngineState(_message.Message):
     __slots__ = ("tenant", "model", "address", "scrape_id", "age_ms", "readable", "asleep", "progress", "running", "waiting", "ranks", "pause_ms")
@@ -197,16 +199,18 @@ class EngineState(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., address: _Optional[str] = ..., scrape_id: _Optional[int] = ..., age_ms: _Optional[int] = ..., readable: bool = ..., asleep: bool = ..., progress: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ranks: _Optional[_Iterable[_Union[RankGauges, _Mapping]]] = ..., pause_ms: _Optional[int] = ...) -> None: ...
 
 class RankGauges(_message.Message):
-    __slots__ = ("rank", "running", "waiting", "kv_usage")
+    __slots__ = ("rank", "running", "waiting", "kv_usage", "progress")
     RANK_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     KV_USAGE_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     rank: int
     running: int
     waiting: int
     kv_usage: float
-    def __init__(self, rank: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., kv_usage: _Optional[float] = ...) -> None: ...
+    progress: int
+    def __init__(self, rank: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., kv_usage: _Optional[float] = ..., progress: _Optional[int] = ...) -> None: ...
 
 class ListVersion(_message.Message):
     __slots__ = ("cluster_id", "shards", "origin", "recoveries")
@@ -400,18 +404,31 @@ class EngineProblem(_message.Message):
     def __init__(self, message: _Optional[str] = ..., remedy: _Optional[str] = ..., alarm: bool = ..., flag: _Optional[str] = ...) -> None: ...
 
 class Served(_message.Message):
-    __slots__ = ("names", "adapters", "block_size", "cache_tokens", "max_model_len")
+    __slots__ = ("names", "adapters", "block_size", "cache_tokens", "max_model_len", "adapter_paths", "age_ms", "metrics_port")
+    class AdapterPathsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     NAMES_FIELD_NUMBER: _ClassVar[int]
     ADAPTERS_FIELD_NUMBER: _ClassVar[int]
     BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
     CACHE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     MAX_MODEL_LEN_FIELD_NUMBER: _ClassVar[int]
+    ADAPTER_PATHS_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    METRICS_PORT_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     adapters: _containers.RepeatedScalarFieldContainer[str]
     block_size: int
     cache_tokens: int
     max_model_len: int
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ...) -> None: ...
+    adapter_paths: _containers.ScalarMap[str, str]
+    age_ms: int
+    metrics_port: int
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ..., adapter_paths: _Optional[_Mapping[str, str]] = ..., age_ms: _Optional[int] = ..., metrics_port: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
     __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "caches")
