@@ -869,7 +869,8 @@ fn written_revision_counts_beside_flags_that_cannot_be_read() {
         let worker = prefill_worker(&format!("vllm serve m --revision old {flags}"));
         let property = |property| worker.transfer.property(property);
         assert_eq!(property(KvProperty::Revision), Some("old"), "{flags}");
-        assert_eq!(property(KvProperty::ModelOverrides), None, "{flags}");
+        let overrides = flags.contains("--hf-config-path").then_some("unreadable");
+        assert_eq!(property(KvProperty::ModelOverrides), overrides, "{flags}");
     }
 }
 

@@ -172,15 +172,16 @@ impl PreparedPrompt {
         self
     }
 
-    /// Shortens the query to the tokens that the engine may take from its cache.
-    fn limit_query(&mut self, reusable_tokens: usize) {
+    /// Shortens the query to the tokens that the engine may take from its cache. Returns false if
+    /// it has no others.
+    fn limit_query(&mut self, reusable_tokens: usize) -> bool {
         let Some(query) = &mut self.query else {
-            return;
+            return false;
         };
         let bytes = reusable_tokens.saturating_mul(4);
         let blocks = reusable_tokens / query.block_size.max(1) as usize;
         if query.token_ids_le.len() <= bytes && query.sequence_hashes.len() <= blocks {
-            return;
+            return false;
         }
         query.token_ids_le.truncate(bytes);
         query.sequence_hashes.truncate(blocks);
@@ -197,6 +198,7 @@ impl PreparedPrompt {
         self.source = None;
         self.id_check = None;
         self.history = None;
+        true
     }
 
     /// Adds tokens or hashes to the query, and returns the outcome.
@@ -327,12 +329,11 @@ impl Pipeline {
         };
         let mut prepared = prepared.limited(request, engines);
         // Such a prompt is rendered all the same, because its length counts as load.
-        if let Some(tokens) = request.demand.reusable_tokens_at(engines.kind()) {
-            prepared.limit_query(tokens);
-            if tokens == 0 {
-                // The engine of its conversation is no better than another.
-                return prepared;
-            }
+        if let Some(tokens) = request.demand.reusable_tokens_at(engines.kind())
+            && (prepared.limit_query(tokens) || tokens == 0)
+        {
+            // The engine of its conversation gains nothing from the tokens after the limit.
+            return prepared;
         }
         prepared.turn = self.begin_turn(request, engines, &prepared, &prompt);
         // Skip conversation affinity for a batch of prompts, because the other prompts do not

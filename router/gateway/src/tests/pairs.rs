@@ -60,7 +60,10 @@ async fn add_with_weights(
         ..v1::RegisterRequest::default()
     };
     match connector {
-        KvConnector::Sglang => worker.set_engine(v1::EngineKind::Sglang),
+        KvConnector::Sglang => {
+            worker.set_engine(v1::EngineKind::Sglang);
+            engine.answer("/model_info", Json(json!({"is_generation": true})));
+        }
         KvConnector::Offloading => worker.peer_port = 5710,
         _ => {}
     }
