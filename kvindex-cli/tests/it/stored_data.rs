@@ -205,6 +205,8 @@ fn assert_same_answers_also_after_further_events(set: DataSet, names: &[&'static
             if has_further_events && call["path"] == "/v1/cluster?digests=true" {
                 continue;
             }
+            // An estimate by the clock, which is not stored.
+            remove_field(&mut call["answer"], "eviction_age_ms");
             if has_further_events {
                 remove_field(&mut call["answer"], "shows_evictions");
             }
@@ -353,7 +355,13 @@ fn backups_restore_the_same_definitions() {
             }
             listing["workers"].take()
         };
-        let saved = definitions(set.json("backup.json"));
+        let mut saved = definitions(set.json("backup.json"));
+        for worker in saved.as_array_mut().unwrap() {
+            // Beside `stated_transfer`, this field adds only what the engine has reported.
+            if worker.get("stated_transfer").is_some() {
+                worker.as_object_mut().unwrap().remove("transfer");
+            }
+        }
         assert_kept(set.0, &saved, &definitions(node.json(&["workers"])));
     }
 }
