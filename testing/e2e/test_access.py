@@ -176,7 +176,12 @@ def test_closed_socket_does_not_count_as_roots(node):
             client.sendall(request)
     node.process.send_signal(signal.SIGCONT)
     refusals = 'api_refused_total{reason="denied"}'
-    until("all calls are refused", lambda: node.metric(refusals) == 20)
+    # The node drops a call unseen if it notices the closed connection first.
+    until("calls are refused", lambda: node.metric(refusals))
+    until(
+        "the connections have ended",
+        lambda: node.metric('connections{listener="public"}') < 5,
+    )
     assert node.workers() == []
 
 
