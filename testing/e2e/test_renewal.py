@@ -108,6 +108,8 @@ class FailingHandler(http.server.BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers["content-length"] or 0))
         self.server.calls.add((self.command, self.headers["authorization"]))
         self.send_response(500 if self.command == "POST" else 404)
+        # Engines state the length. Without it, the end of TLS would break the body.
+        self.send_header("content-length", "0")
         self.end_headers()
 
     do_GET = do_POST = answer
