@@ -14,7 +14,7 @@ const TEST_BUILDS: [(&str, &str); 2] = [
     // Simulation build: fixed hash seeds, and a deliberate bug that the simulation can enable to
     // verify that its checks detect the bug.
     ("mutations", "kvindex_mutations"),
-    // Upgrade test build: adds a cluster version 2, whose log entries have a different format and
+    // Upgrade test build: adds a cluster version, whose log entries have a different format and
     // are applied by different rules.
     ("next-version", "kvindex_next_version"),
 ];

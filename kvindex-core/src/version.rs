@@ -20,10 +20,13 @@ compile_error!("a test build needs debug assertions; unset KVINDEX_TEST_BUILD to
 
 impl Version {
     /// The newest version that this program has rules for.
-    pub const NEWEST: Self = Self(if cfg!(kvindex_next_version) { 3 } else { 2 });
+    pub const NEWEST: Self = Self(if cfg!(kvindex_next_version) { 4 } else { 3 });
 
     /// Version 2. Its rules are in `index/apply/`: `marks.rs`, `parts.rs` and `Applier::is_set`.
     pub const TWO: Self = Self(2);
+
+    /// Version 3. An eviction from the device lets prefixes be recovered; see `index/apply/remove.rs`.
+    pub const THREE: Self = Self(3);
 
     /// Returns a copy of a command without what the nodes of this version cannot read; `None` if
     /// they can read all of it.

@@ -107,7 +107,9 @@ def test_rolling_upgrade_with_a_rollback_loses_no_block_and_fails_no_query(recor
         history.cause_snapshots(first, first_data_dir)
         replace_under_load(first, RELEASED)
         for node in first, second, third:
+            assert first.metric("cluster_version") == 2
             replace_under_load(node, KVINDEX)
+        until("the version rises", lambda: first.metric("cluster_version") == 3)
         push_hybrids(first)
     record(
         f"{clients.count} queries, none failed; {engines.batches} batches, none lost"

@@ -1,6 +1,6 @@
 """Rolls a cluster from this program to one with a newer version: other log entries, and other rules.
 
-By the rules of version 3, a worker loses its blocks when it is drained, which the node decides, and when its definition
+By the rules of version 4, a worker loses its blocks when it is drained, which the node decides, and when its definition
 changes, which the index decides. The newer program also has one more field in the calls to another node's scheduler.
 
 The upgrade has a rollback, and runs under load. No query fails, no batch is lost, and the digests are equal. A node
@@ -21,7 +21,7 @@ ENGINES = 24
 # Enough models that each node schedules some.
 MODELS = [f"model-{number}" for number in range(32)]
 PUSHED_TOKENS = [1, 2, 3, 4]
-TOO_OLD = "this node is too old: its cluster has version 3, it speaks up to 2; upgrade this node"
+TOO_OLD = "this node is too old: its cluster has version 4, it speaks up to 3; upgrade this node"
 
 
 @pytest.fixture(scope="module")
@@ -127,8 +127,8 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
             with repeating(clients.query, 0.01):
                 clients.replace(first, next_program)
                 clients.replace(second, next_program)
-                assert metrics(cluster, "newest_version") == [3, 3, 2]
-                # By the rules of version 3, each of these would drop the workers' blocks. The
+                assert metrics(cluster, "newest_version") == [4, 4, 3]
+                # By the rules of version 4, each of these would drop the workers' blocks. The
                 # new program applies them now, and again from its log after each restart.
                 define_pushed_worker(first, "1")
                 for worker in workers:
@@ -148,12 +148,12 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
                 clients.replace(first, KVINDEX)
                 clients.replace(third, next_program)
                 until_all_apply_more(cluster)
-                assert metrics(cluster, "cluster_version") == [2, 2, 2]
+                assert metrics(cluster, "cluster_version") == [3, 3, 3]
 
                 clients.replace(first, next_program)
                 until(
-                    "the cluster has version 3",
-                    lambda: metrics(cluster, "cluster_version") == [3, 3, 3],
+                    "the cluster has version 4",
+                    lambda: metrics(cluster, "cluster_version") == [4, 4, 4],
                 )
                 until_all_apply_more(cluster)
         pushed_blocks = 1
@@ -212,8 +212,8 @@ def test_node_that_is_too_old_says_so_and_does_not_join(next_program, cluster):
         stop(node)
         node.start(program=next_program)
     until(
-        "the cluster has version 3",
-        lambda: metrics(cluster, "cluster_version") == [3, 3, 3],
+        "the cluster has version 4",
+        lambda: metrics(cluster, "cluster_version") == [4, 4, 4],
     )
     members = first.call("/v1/cluster")["nodes"]
 

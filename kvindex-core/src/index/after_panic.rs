@@ -72,6 +72,8 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
         stream.stamp.is_mostly_unplaced = false;
         stream.stamp.has_refused_blocks = false;
         stream.miss_events();
+        // The command may or may not have reached an eviction or a clear, which change this.
+        stream.has_dropped_blocks |= failed.is_some_and(|failed| failed.version >= Version::THREE);
         stream.has_recovered_blocks = false;
         stream.other_tiers = false;
         stream.has_host_tier = false;

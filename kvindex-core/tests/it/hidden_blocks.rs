@@ -145,6 +145,21 @@ fn eviction_by_the_index_counts_as_a_gap() {
 }
 
 #[test]
+fn eviction_calls_for_a_recovery_only_from_version_3_on() {
+    for (version, needs_recovery) in [(Version::TWO, false), (Version::THREE, true)] {
+        let mut rig = Rig::new(&["a"]);
+        rig.store("a", "abc", 0);
+        let hashes = vec![engine_hash("a", b"abc")];
+        let evicted =
+            EvictedBlocks::new(stream("a"), Generation(0), Tier::Device, Group(0), hashes);
+        rig.apply_in(version, &Command::Evict(evicted));
+        let sampled = rig.index.internal().sampled_stream(&stream("a"));
+        let is_sampled = sampled.is_some_and(|sampled| sampled.has_missed_events);
+        assert_eq!(is_sampled, needs_recovery, "{version}");
+    }
+}
+
+#[test]
 fn few_unplaced_blocks_hide_nothing() {
     let mut rig = joined_late();
     rig.store("a", "sysx", 3);

@@ -407,16 +407,24 @@ fn announced_copies_are_counted_after_a_late_join() {
 }
 
 #[test]
-fn complete_stream_is_not_sampled_even_after_the_memory_cap_evicted_blocks() {
+fn prefix_that_the_cap_has_evicted_is_recovered_only_when_the_engine_extends_it() {
     let mut rig = Rig::new(vllm("0.36.0"));
-    let request = Request::new(&"a".repeat(4_000));
+    let request = Request::new(&"a".repeat(4_001));
     rig.apply([request.stored(0..4_000)]);
     assert!(!rig.sample(&request));
     for command in rig.index.plan_eviction_to(rig.index.bytes() / 2) {
         let _ = rig.index.apply(&command);
     }
-    assert!(rig.matched(&request) < 4_000);
-    assert!(!rig.sample(&request));
+    let kept = rig.matched(&request);
+    assert!(kept < 4_000);
+
+    // Queries alone bring nothing back, so they cannot cause further evictions.
+    assert!(rig.sample(&request));
+    rig.apply([Request::new("b").stored(0..1)]);
+    assert_eq!(rig.matched(&request), kept);
+
+    rig.apply([request.stored(4_000..4_001)]);
+    assert_eq!(rig.matched(&request), 4_001);
 }
 
 /// Returns two engines of one index, in the tenants `a` and `b`.

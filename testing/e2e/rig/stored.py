@@ -109,7 +109,10 @@ class Writer:
         unpack(earlier / name.replace("-risen", "") / "data", processes.folder() / name)
         node, data_dir = self.start(name, *SNAPSHOT_FLAGS)
         history = History.continuing(node)
-        until("the version has risen", lambda: node.metric("cluster_version") > 1)
+        until(
+            "the version has risen",
+            lambda: node.metric("cluster_version") == node.metric("newest_version"),
+        )
         hybrid_history.register(node, history)
         hybrid_history.write_prompt(node, history, 1)
         if name.endswith("snapshots"):

@@ -31,7 +31,7 @@ struct OlderStream {
     missed: bool,
     has_recovered_blocks: bool,
     panics: u8,
-    cleared_by_operator: bool,
+    has_dropped_blocks: bool,
 }
 
 /// The older layout of a [`ReportModeDetector`]. Only its verdict is kept.
@@ -102,7 +102,7 @@ fn migrate_stream(older: OlderStream, spec: &WorkerSpec) -> StreamRecord {
         missed: older.missed,
         has_recovered_blocks: older.has_recovered_blocks,
         panics: older.panics,
-        cleared_by_operator: older.cleared_by_operator,
+        has_dropped_blocks: older.has_dropped_blocks,
         has_host_tier,
         // The stream's next batch sets this.
         is_mostly_unplaced: false,

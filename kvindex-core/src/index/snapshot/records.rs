@@ -39,7 +39,7 @@ pub(crate) struct StreamRecord {
     pub(super) missed: bool,
     pub(super) has_recovered_blocks: bool,
     pub(super) panics: u8,
-    pub(super) cleared_by_operator: bool,
+    pub(super) has_dropped_blocks: bool,
     pub(super) has_host_tier: bool,
     pub(super) is_mostly_unplaced: bool,
     pub(super) has_refused_blocks: bool,
@@ -146,7 +146,7 @@ impl StreamRecord {
             missed: stream.missed_events,
             has_recovered_blocks: stream.has_recovered_blocks,
             panics: stream.panics,
-            cleared_by_operator: stream.cleared_by_operator,
+            has_dropped_blocks: stream.has_dropped_blocks,
             has_host_tier: stream.has_host_tier,
             is_mostly_unplaced: stream.stamp.is_mostly_unplaced,
             has_refused_blocks: stream.stamp.has_refused_blocks,
@@ -181,7 +181,7 @@ impl StreamRecord {
         stream.missed_events = self.missed;
         stream.has_recovered_blocks = self.has_recovered_blocks;
         stream.panics = self.panics;
-        stream.cleared_by_operator = self.cleared_by_operator;
+        stream.has_dropped_blocks = self.has_dropped_blocks;
         stream.groups = self.groups.clone();
         stream.report_mode = self.reports;
         stream.hidden_until_ms = self.gap.map(|gap| gap.hidden_until_ms);

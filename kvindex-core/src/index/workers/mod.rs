@@ -307,7 +307,7 @@ impl Workers {
             silent_clear: false,
             missed_events: false,
             hidden_until_ms: None,
-            cleared_by_operator: false,
+            has_dropped_blocks: false,
             clears: 0,
             has_recovered_blocks: false,
             panics: 0,

@@ -135,7 +135,7 @@ fn unsupported_versions_are_refused() {
     let newer = decode(&[7, 0]).unwrap_err();
     assert_eq!(
         newer.to_string(),
-        "this node is too old: its cluster has version 7, it speaks up to 2; upgrade this node"
+        "this node is too old: its cluster has version 7, it speaks up to 3; upgrade this node"
     );
     for entry in [&[0, 0][..], &[]] {
         assert_eq!(

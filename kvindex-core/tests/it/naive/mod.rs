@@ -64,7 +64,7 @@ struct Stream {
     /// Whether any event contained the block size.
     size_known: bool,
     missed_events: bool,
-    cleared_by_operator: bool,
+    has_dropped_blocks: bool,
     tiers: BTreeMap<Tier, Held>,
 }
 
@@ -156,7 +156,7 @@ impl Naive {
                     .get_mut(&id.worker)
                     .and_then(|worker| worker.streams.get_mut(&id.dp_rank));
                 if let Some(stream) = stream.filter(|stream| stream.applied.is_some()) {
-                    stream.cleared_by_operator = true;
+                    stream.has_dropped_blocks = true;
                     stream.clear(None, &mut outcome);
                 }
             }
@@ -259,7 +259,9 @@ impl Naive {
         };
         for block in &blocks.hashes {
             held.orphans.remove(block);
-            outcome.evicted += u64::from(held.names.remove(block).is_some());
+            let was_held = held.names.remove(block).is_some();
+            outcome.evicted += u64::from(was_held);
+            stream.has_dropped_blocks |= was_held && blocks.tier == Tier::Device;
         }
     }
 

@@ -35,7 +35,7 @@ impl Applying<'_> {
             }
             Change::Cleared { tier, .. } => {
                 self.stream.missed_events &= tier.is_some();
-                self.stream.cleared_by_operator &= !matches!(tier, None | Some(Tier::Device));
+                self.stream.has_dropped_blocks &= !matches!(tier, None | Some(Tier::Device));
                 self.stream.clear(tier.as_ref(), self.outcome);
             }
             Change::Unreadable => {}
@@ -44,7 +44,7 @@ impl Applying<'_> {
     }
 
     fn store(&mut self, run: &StoredChain) {
-        if run.is_recovered && !self.stream.missed_events && !self.stream.cleared_by_operator {
+        if run.is_recovered && !self.stream.missed_events && !self.stream.has_dropped_blocks {
             return;
         }
         self.stream.size_known |= run.block_size > 0 && !run.is_recovered;
