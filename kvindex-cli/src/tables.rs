@@ -206,6 +206,8 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
                 .iter()
                 .find(|stream| Some(stream.dp_rank) == rank);
             let stamp = stream.and_then(|stream| stream.trust.clone());
+            let failed = stream.filter(|stream| !stream.connection_failure.is_empty());
+            let failure = failed.map(|stream| format!(": {}", stream.connection_failure));
             vec![
                 cell(worker.worker_id.clone() + if worker.drained { DRAINED_NOTE } else { "" }),
                 cell(model_names(worker)),
@@ -228,7 +230,7 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
                 cell(stream.map_or(0, |stream| stream.blocks)),
                 cell(eviction_ages(stream.map_or(&[], |stream| &stream.caches))),
                 cell(stream.map_or("-", |stream| stream.hash_check().name())),
-                cell(trust(stamp.as_ref(), &[])),
+                cell(trust(stamp.as_ref(), &[]) + &failure.unwrap_or_default()),
             ]
         };
         if worker.ranks.is_empty() {

@@ -55,6 +55,16 @@ pub trait EngineLink: Send {
     /// Returns the next published message.
     fn next_message(&mut self) -> io::Result<LiveMessage>;
 
+    /// Returns true if published bytes have arrived that [`Self::next_message`] cannot return yet.
+    fn has_unread_bytes(&self) -> bool {
+        false
+    }
+
+    /// Returns the last failure that was reported since the last stable connection.
+    fn last_failure(&self) -> Option<String> {
+        None
+    }
+
     /// Returns true if a connection was closed to keep received messages within their memory limit
     /// (the byte budget).
     fn was_cut(&self) -> bool;

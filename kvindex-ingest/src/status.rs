@@ -8,7 +8,7 @@ use std::time::Duration;
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::StreamRef;
 use kvindex_core::{BatchSeq, StreamId};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use super::counters::IngestCounters;
@@ -47,9 +47,11 @@ pub struct StreamStatus {
     pub(crate) hash_check: HashCheck,
     /// Age of the oldest batch that is known to exist but is not applied yet, or `None` if the
     /// stream is not behind. While batches of unknown age are being fetched, this is the time since
-    /// the fetch began. While they wait in the socket, it is the time since the socket was last
-    /// empty.
+    /// the fetch began. While they wait in the socket, it is the time since the socket and the
+    /// kernel last had none.
     pub behind: Option<Duration>,
+    /// Time since the last published batch was received; the maximum if there was none.
+    pub(crate) silent_for: Duration,
     /// Current generation. It grows with each detected restart of the engine.
     pub generation: Generation,
     /// Number of the next batch to apply.
@@ -110,6 +112,16 @@ impl StreamStatuses {
             .reception(self.clock.now_ms())
     }
 
+    /// Returns why a stream's last connection failed; `None` if it is connected, or if no accepted
+    /// connection has failed since the last stable one.
+    #[must_use]
+    pub fn connection_failure(&self, stream: &StreamId) -> Option<String> {
+        let table = self.by_stream.read();
+        let status = table.get(stream)?;
+        let failure = status.failure.lock().clone();
+        failure.filter(|_| status.publishers.load(Ordering::Relaxed) == 0)
+    }
+
     /// Returns every followed stream with its status.
     #[must_use]
     pub fn all(&self) -> Vec<(StreamId, StreamStatus)> {
@@ -154,6 +166,8 @@ pub(super) struct SharedStatus {
     publishers: AtomicU32,
     /// Time of the last change of `publishers`.
     connected_ms: AtomicU64,
+    /// Why a connection has failed since the last stable one.
+    failure: Mutex<Option<String>>,
     /// Number and arrival time of the last published batch.
     last_seq: AtomicU64,
     last_batch_ms: AtomicU64,
@@ -178,6 +192,7 @@ impl SharedStatus {
             phase: AtomicU8::new(0),
             publishers: AtomicU32::new(0),
             connected_ms: AtomicU64::new(now_ms),
+            failure: Mutex::new(None),
             last_seq: AtomicU64::new(0),
             last_batch_ms: AtomicU64::new(NOTHING_RECEIVED),
             warnings: SharedWarnings::default(),
@@ -219,15 +234,10 @@ impl SharedStatus {
         self.phase.store(phase, Ordering::Release);
     }
 
-    /// Marks the stream as behind while its commands are in flight; [`SharedStatus::publish`]
-    /// resets this.
-    pub(super) fn mark_behind(&self, now_ms: u64) {
-        let _ = self.behind_since_ms.compare_exchange(
-            NOT_BEHIND,
-            now_ms,
-            Ordering::Relaxed,
-            Ordering::Relaxed,
-        );
+    /// Marks the stream as behind since this time at the latest; [`SharedStatus::publish`] resets
+    /// this.
+    pub(super) fn mark_behind(&self, since_ms: u64) {
+        self.behind_since_ms.fetch_min(since_ms, Ordering::Relaxed);
     }
 
     /// Marks a stream that was caught up as catching up, because batches were missed or the engine
@@ -248,6 +258,10 @@ impl SharedStatus {
             u32::try_from(publishers).unwrap_or(u32::MAX),
             Ordering::Relaxed,
         );
+    }
+
+    pub(super) fn set_failure(&self, failure: Option<String>) {
+        *self.failure.lock() = failure;
     }
 
     pub(super) fn mark_running(&self, now_ms: u64) {
@@ -321,6 +335,10 @@ impl SharedStatus {
             hash_check,
             behind: (since != NOT_BEHIND)
                 .then(|| Duration::from_millis(now_ms.saturating_sub(since))),
+            silent_for: match self.last_batch_ms.load(Ordering::Relaxed) {
+                NOTHING_RECEIVED => Duration::MAX,
+                at_ms => Duration::from_millis(now_ms.saturating_sub(at_ms)),
+            },
             generation: Generation(self.generation.load(Ordering::Relaxed)),
             next: BatchSeq(self.next.load(Ordering::Relaxed)),
             caught_up_at: BatchSeq(self.caught_up_at.load(Ordering::Relaxed)),

@@ -161,11 +161,15 @@ def test_the_node_learns_the_worker_from_its_address(engine, node):
     )
     served = dict(worker["served"])
     assert served.pop("max_model_len") > 0
+    assert list(served.pop("adapter_paths")) == adapters
     assert served == {
         "names": names,
         "adapters": adapters,
         "block_size": 16,
         "cache_tokens": 512 * 16,
+        "cache_entries": 512 if engine.kind == "vllm" else 0,
+        "metrics_port": 0,
+        "age_ms": None,
     }
     assert worker["problems"] == []
 

@@ -81,7 +81,16 @@ fn entries_when_full(worker: &v1::Worker) -> Option<u64> {
     let transfer = worker.transfer.as_ref();
     let host_tokens = transfer.map_or(0, |transfer| transfer.host_tier_tokens);
     let tokens = served.cache_tokens.saturating_add(host_tokens);
-    let blocks = tokens.checked_div(served.block_size.into())?;
+    let blocks = if served.cache_entries > 0 {
+        // The host tier is assumed to need as many entries for a token as the device.
+        let scaled = u128::from(tokens) * u128::from(served.cache_entries);
+        scaled
+            .checked_div(served.cache_tokens.into())?
+            .try_into()
+            .ok()?
+    } else {
+        tokens.checked_div(served.block_size.into())?
+    };
     let entries = blocks.saturating_mul(worker.streams.len() as u64);
     (entries > 0).then_some(entries)
 }
@@ -113,6 +122,21 @@ mod tests {
             ..v1::ListWorkersResponse::default()
         };
         check(&listed).unwrap()
+    }
+
+    #[test]
+    fn hybrid_is_planned_by_its_entries_on_both_tiers() {
+        let mut worker = v1::Worker {
+            streams: vec![v1::WorkerStream::default(); 2],
+            ..v1::Worker::default()
+        };
+        let served = worker.served.insert(v1::Served::default());
+        served.block_size = 128;
+        served.cache_tokens = 35_000;
+        served.cache_entries = 3000;
+        assert_eq!(entries_when_full(&worker), Some(6000));
+        worker.transfer.get_or_insert_default().host_tier_tokens = 70_000;
+        assert_eq!(entries_when_full(&worker), Some(18_000));
     }
 
     #[test]

@@ -448,7 +448,10 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
             findings.push(Finding::failed("hash flags", what, next));
         }
         let Some(trust) = &stream.trust else { continue };
-        let what = format!("{subject}: {}", trust.reason);
+        let what = match stream.connection_failure.as_str() {
+            "" => format!("{subject}: {}", trust.reason),
+            failure => format!("{subject}: {}: {failure}", trust.reason),
+        };
         findings.push(match trust.state() {
             TrustState::Live if trust.reason.is_empty() => {
                 Finding::ok("streams", format!("{subject} is live"))

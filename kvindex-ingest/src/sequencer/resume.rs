@@ -83,6 +83,21 @@ impl<B> Sequencer<B> {
         self
     }
 
+    /// Accepts copies of the index's batches. Used when a replay has verified the position, because
+    /// it may have overtaken the subscription.
+    #[must_use]
+    pub(crate) fn expecting_duplicates(mut self) -> Self {
+        self.expect_duplicates();
+        self
+    }
+
+    fn expect_duplicates(&mut self) {
+        self.duplicates = Some(DuplicatesUntil {
+            until: self.next.saturating_sub(1),
+            last_received: None,
+        });
+    }
+
     /// Holds back batches until the connection is reported, and only then requests a replay. Used
     /// for streams with a replay socket and buffered batches, so that the replay is newer than
     /// every buffered batch.
@@ -171,11 +186,7 @@ impl<B> Sequencer<B> {
     /// the index already has may still arrive.
     pub(super) fn mark_verified_by_replay(&mut self) {
         if self.verification.unverified_resume().is_some() {
-            let until = self.next.saturating_sub(1);
-            self.duplicates = Some(DuplicatesUntil {
-                until,
-                last_received: None,
-            });
+            self.expect_duplicates();
         }
         self.mark_verified();
     }

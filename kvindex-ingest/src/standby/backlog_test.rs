@@ -500,6 +500,25 @@ fn standby_reports_since_when_the_index_is_behind() {
 }
 
 #[test]
+fn new_leader_keeps_the_proof_of_its_probe_until_the_connection_ends() {
+    let last = at(0, batch(1, 4));
+    let probed = || {
+        let mut story = BufferStory::new(WithReplay);
+        story.probe(last, Fresh, 0, Some(4));
+        story.verifying_reply(&[batch(1, 4)], 1);
+        story
+    };
+    probed().receive(&[batch(1, 5)]).lead(last, "0:a1.5");
+    // The probe has overtaken the subscription.
+    let late = [batch(1, 4), batch(1, 5)];
+    let mut story = probed();
+    story.receive(&[batch(1, 3)]).lead(last, "dup");
+    story.receive(&late).read("dup 0:a1.5");
+    let mut story = probed();
+    story.reconnect().receive(&[batch(2, 5)]).lead(last, "ask4");
+}
+
+#[test]
 fn standby_probes_an_engine_without_received_batches() {
     let mut story = BufferStory::new(WithReplay);
     story

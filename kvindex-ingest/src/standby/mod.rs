@@ -151,6 +151,14 @@ impl<B: Clone> StreamBuffer<B> {
             if !self.connected {
                 self.backlog.mark(LinkChange::Disconnected, 0);
             }
+        } else if let Some(resume) = &resume
+            && let Some(probed) = self.probe.verified_position(resume)
+            && !self.must_drain()
+        {
+            // Do not ask again, because the engine may no longer have that batch.
+            self.backlog.keep_newest_connection();
+            let verified = sequencer.with_verified_position(probed, resume);
+            sequencer = verified.expecting_duplicates();
         } else if self.config.has_replay {
             // The buffered batches' generation is unknown, so drop those of earlier connections.
             // The engine resends the current generation's batches in a replay.
@@ -462,6 +470,11 @@ impl<B: Clone> StreamBuffer<B> {
     pub(super) fn update_lag(&mut self, now_ms: u64, grace_ms: u64) {
         let oldest = self.backlog.oldest_ms();
         self.overdue_since_ms = oldest.filter(|since| now_ms.saturating_sub(*since) > grace_ms);
+    }
+
+    /// Returns the arrival time of the oldest buffered batch that the index is not known to have.
+    pub(super) fn oldest_unapplied_ms(&self) -> Option<u64> {
+        self.backlog.unread_ms()
     }
 
     /// Returns the stream's progress for its status.

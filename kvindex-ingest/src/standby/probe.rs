@@ -6,7 +6,7 @@
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-use crate::sequencer::{ReplayOutcome, Resume};
+use crate::sequencer::{ReplayOutcome, Resume, VerifiedPosition};
 
 /// Longest interval between unsuccessful probes, as a multiple of `idle_poll_ms`, the interval at
 /// which a silent engine is polled.
@@ -39,6 +39,8 @@ pub(super) struct LivenessProbe {
     settled_at: Option<IndexPosition>,
     /// Number and digest of the requested batch.
     requested: Option<(u64, u64)>,
+    /// The batch that the engine has replayed as its last one.
+    replayed: Option<(u64, u64)>,
     /// Whether the reply so far consists of exactly the requested batch.
     reply_matches: bool,
     /// Earliest time of the next probe.
@@ -119,14 +121,25 @@ impl LivenessProbe {
         now_ms: u64,
         idle_poll_ms: u64,
     ) -> bool {
-        if self.requested.take().is_none() {
+        let Some(requested) = self.requested.take() else {
             return false;
-        }
+        };
         let has_all = outcome == ReplayOutcome::Complete && self.reply_matches;
         self.verified |= has_all;
+        self.replayed = has_all.then_some(requested);
         self.failures = (self.failures + 1).min(MAX_BACKOFF);
         self.next_probe_ms = now_ms.saturating_add(idle_poll_ms.saturating_mul(self.failures));
         has_all
+    }
+
+    /// Returns the position that a replay on this connection has verified, if the index is there.
+    pub(super) fn verified_position(&self, resume: &Resume) -> Option<VerifiedPosition> {
+        let (seq, digest) = self.replayed.filter(|last| resume.last() == Some(*last))?;
+        Some(VerifiedPosition {
+            generation: resume.generation,
+            seq,
+            digest,
+        })
     }
 
     /// Cancels the probe, because this node leads the stream from now on.

@@ -21,6 +21,7 @@ mod receive;
 mod sequence;
 #[cfg(test)]
 mod stream_test;
+mod unread;
 mod wait;
 
 use std::collections::VecDeque;
@@ -47,6 +48,7 @@ use crate::warnings::Warning;
 pub(crate) use after_panic::run;
 use ranks::RankFilter;
 use sequence::RunningReplay;
+use unread::UnreadBatches;
 
 /// Shortest interval between two checks of the idle timers, in milliseconds.
 const MIN_TICK_MS: u64 = 50;
@@ -115,10 +117,7 @@ pub(crate) struct StreamTask {
     /// Whether a socket failed since the last wait. A failed socket may stay ready, so the next
     /// wait sleeps instead of polling.
     has_socket_error: bool,
-    /// The result of the last read of the subscription.
-    last_read: Inbox,
-    /// When the subscription was last found empty. No unread message is older.
-    drained_ms: u64,
+    unread: UnreadBatches,
     /// The phase that was logged last.
     phase: SyncPhase,
     /// Start of the current round.
@@ -153,8 +152,7 @@ impl StreamTask {
             replayed_seq: None,
             must_lead: false,
             has_socket_error: false,
-            last_read: Inbox::Drained,
-            drained_ms: shared.clock.now_ms(),
+            unread: UnreadBatches::new(shared.clock.now_ms()),
             phase: SyncPhase::Unverified,
             now_ms: shared.clock.now_ms(),
             next_tick_ms: 0,
@@ -296,11 +294,10 @@ impl StreamTask {
             return;
         }
         let mut progress = self.buffer.progress();
-        if progress.led && self.last_read == Inbox::MayHaveMore {
-            // More batches of unknown age may be waiting in the socket.
-            let since_ms = progress.behind_since_ms.unwrap_or(u64::MAX);
-            progress.behind_since_ms = Some(since_ms.min(self.drained_ms));
-        }
+        let known_ms = progress.behind_since_ms;
+        let unapplied_ms = || known_ms.or_else(|| self.buffer.oldest_unapplied_ms());
+        self.unread.record_progress(unapplied_ms);
+        progress.behind_since_ms = known_ms.into_iter().chain(self.unread.since_ms()).min();
         self.status.publish(&progress, self.now_ms);
         if progress.phase != std::mem::replace(&mut self.phase, progress.phase) {
             let stream = &self.source.stream;

@@ -55,7 +55,7 @@ impl StreamTask {
         self.now_ms = self.shared.clock.now_ms();
         if self.buffer.is_led() && self.status.is_halted(self.now_ms) {
             // Batches that arrived while the task was halted are still unread.
-            self.status.mark_behind(self.drained_ms);
+            self.status.mark_behind(self.unread.empty_ms());
         }
         self.status.mark_running(self.now_ms);
         self.read_events(0);
@@ -90,6 +90,7 @@ impl StreamTask {
             LinkEvent::Failed(reason) => return self.connection_failed(reason),
             LinkEvent::Misdirected(kind) => return self.misdirected(*kind),
         };
+        self.status.set_failure(self.link.last_failure());
         self.status.mark_unverified();
         self.status.set_publishers(publishers, self.now_ms);
         let stream = &self.source.stream;
@@ -126,6 +127,7 @@ impl StreamTask {
     }
 
     fn connection_failed(&self, reason: &str) {
+        self.status.set_failure(Some(reason.to_owned()));
         let stream = &self.source.stream;
         let endpoint = &self.source.endpoint;
         if self.link.binds() {
@@ -138,9 +140,15 @@ impl StreamTask {
     fn read_subscription(&mut self) -> Inbox {
         let was_unread = self.buffer.must_drain();
         let (received, inbox) = self.read_messages();
-        self.last_read = inbox;
-        if inbox == Inbox::Drained {
-            self.drained_ms = self.now_ms;
+        match inbox {
+            Inbox::Drained => {
+                let kernel_has_more = || self.link.has_unread_bytes();
+                self.unread.record_empty_queue(self.now_ms, kernel_has_more);
+            }
+            Inbox::MayHaveMore => self.unread.record_unread(self.now_ms),
+        }
+        if let Some(since_ms) = self.unread.since_ms() {
+            self.status.mark_behind(since_ms);
         }
         if received > 0 {
             self.arrival_rate.record_batches(received, self.now_ms);

@@ -24,6 +24,8 @@ struct Script {
     /// Number of batches published.
     published: u64,
     live: VecDeque<u64>,
+    /// Bytes wait in the kernel.
+    has_unread_bytes: bool,
     replayed: VecDeque<ReplayMessage>,
     answers_replays: bool,
     events: Vec<LinkEvent>,
@@ -91,6 +93,10 @@ impl EngineLink for Engine {
         Ok(next.map_or(LiveMessage::WouldBlock, |seq| {
             LiveMessage::Batch(seq, EMPTY_BATCH.into())
         }))
+    }
+
+    fn has_unread_bytes(&self) -> bool {
+        self.0.lock().has_unread_bytes
     }
 
     fn was_cut(&self) -> bool {
@@ -580,6 +586,52 @@ async fn stream_is_behind_as_long_as_its_socket_has_unread_batches() {
     sleep(SECOND).await;
     rig.assert_complete();
     assert_eq!(rig.status().behind, None);
+}
+
+/// Publishes a batch every 10 ms, and returns the lag at the end.
+async fn lag_after(rig: &Rig, millis: u64, has_unread_bytes: bool) -> Duration {
+    rig.engine.0.lock().has_unread_bytes = has_unread_bytes;
+    for _ in 0..millis / 10 {
+        rig.publish();
+        sleep(Duration::from_millis(10)).await;
+    }
+    rig.status().behind.unwrap_or_default()
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_behind_until_the_kernel_has_no_bytes_and_gets_no_more() {
+    let rig = Rig::start(1, Duration::ZERO);
+    lag_after(&rig, 1000, false).await;
+    let lag = lag_after(&rig, 5000, true).await;
+    assert!((4800..=5000).contains(&lag.as_millis()), "{lag:?}");
+    // The engine needs a round trip to refill the buffer.
+    assert!(lag_after(&rig, 30, false).await > lag);
+    assert!(lag_after(&rig, 200, true).await > lag);
+    assert!(lag_after(&rig, 300, false).await < SECOND / 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_empty_moment_after_a_pause_does_not_end_the_lag() {
+    let rig = Rig::start(1, Duration::ZERO);
+    lag_after(&rig, 1000, false).await;
+    tokio::time::advance(10 * SECOND).await;
+    assert!(lag_after(&rig, 20, false).await >= 9 * SECOND);
+    assert!(lag_after(&rig, 500, true).await >= 9 * SECOND);
+    // Bursts that are read at once are no delay.
+    for has_unread_bytes in [false, true].repeat(10) {
+        lag_after(&rig, 20, has_unread_bytes).await;
+    }
+    assert!(lag_after(&rig, 10, false).await < SECOND / 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_or_idle_stream_that_keeps_up_has_no_lag() {
+    let rig = Rig::start(1, Duration::from_millis(5));
+    for pause_ms in [0, 990].repeat(20) {
+        sleep(Duration::from_millis(pause_ms)).await;
+        assert!(lag_after(&rig, 200, true).await <= SECOND / 4);
+        assert!(lag_after(&rig, 30, false).await <= SECOND / 4);
+    }
 }
 
 #[tokio::test(start_paused = true)]

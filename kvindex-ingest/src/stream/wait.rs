@@ -64,8 +64,11 @@ impl StreamTask {
             .map_or(u64::MAX, RunningReplay::deadline_ms)
             .min(self.next_tick_ms);
         let since_ms = self.shared.clock.now_ms();
+        let timeout_ms = due_ms
+            .saturating_sub(since_ms)
+            .min(self.unread.max_wait_ms());
         let is_link_ready = self
-            .wait_for_link(Interest::LiveAndReplay, due_ms.saturating_sub(since_ms))
+            .wait_for_link(Interest::LiveAndReplay, timeout_ms)
             .await;
         if let Some(waited_ms) = &mut self.replays_waited_ms {
             *waited_ms += self.shared.clock.now_ms() - since_ms;

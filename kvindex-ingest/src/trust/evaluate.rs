@@ -21,6 +21,7 @@
 //! | node: cut off from the shard's leader, or not caught up after a freeze | `Suspect` |
 //! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
 //! | the engine is disconnected, or several engines are connected | `Suspect` |
+//! | node: the engine's address no longer accepts connections, and no batch has come since | `Suspect` |
 //! | the phase is `Unverified`, or the match is from an earlier generation | `Suspect` |
 //! | node: a pushed batch was refused because an earlier one is missing | `Suspect`, until the stream goes on |
 //! | a batch has waited for more than [`MAX_DELAY`] | `Suspect` |
@@ -98,6 +99,7 @@ const NOT_FOLLOWED: StreamStatus = StreamStatus {
     halted: false,
     hash_check: HashCheck::Unchecked,
     behind: None,
+    silent_for: Duration::ZERO,
     generation: Generation(0),
     next: BatchSeq(0),
     caught_up_at: BatchSeq(0),
@@ -150,6 +152,8 @@ pub struct NodeConditions {
     pub lacks_descriptors: bool,
     /// The engine reported an unsupported version after it was registered.
     pub unsupported_engine: bool,
+    /// The time for which the engine's address has accepted no connection, if it answered before.
+    pub unreachable_for: Option<Duration>,
     /// A pushed batch was refused because an earlier one is missing, and the stream has not
     /// advanced since.
     pub lacks_pushed_batch: bool,
@@ -278,6 +282,11 @@ fn suspect_reason(
         TrustReason::UnreadableMessages
     } else if !status.connected {
         TrustReason::Disconnected
+    } else if node
+        .unreachable_for
+        .is_some_and(|time| status.silent_for > time)
+    {
+        TrustReason::Vanished
     } else if status.publishers > 1 {
         TrustReason::SeveralPublishers
     } else if status.phase == SyncPhase::Unverified {

@@ -249,3 +249,20 @@ fn only_the_live_state_has_no_reason() {
 fn states_are_listed_in_the_order_of_their_numbers() {
     assert_eq!(TrustState::ALL.map(|state| state as usize), [0, 1, 2, 3]);
 }
+
+#[test]
+fn unreachable_engine_is_suspect_unless_a_batch_has_come_since() {
+    let node = NodeConditions {
+        unreachable_for: Some(Duration::from_secs(5)),
+        ..NodeConditions::default()
+    };
+    let reason = |source| evaluate_trust(&stamp(Some(3), Complete), &source, node).reason;
+    for (seconds, expected) in [(6, Some(TrustReason::Vanished)), (4, None)] {
+        let status = StreamStatus {
+            silent_for: Duration::from_secs(seconds),
+            ..UP_TO_DATE
+        };
+        assert_eq!(reason(EventSource::Followed(status)), expected);
+    }
+    assert_eq!(reason(EventSource::Pushed), None);
+}

@@ -94,6 +94,9 @@ pub enum TrustReason {
     DelayedInLog,
     /// Suspect, only on a node: other nodes receive batches that this one does not.
     ReceivedOnlyByOtherNodes,
+    /// Suspect, only on a node: the engine's address no longer accepts connections, and no batch
+    /// has come since.
+    Vanished,
 }
 
 impl TrustReason {
@@ -122,8 +125,8 @@ impl TrustReason {
             Self::SeveralPublishers => "several engines connect to this stream's endpoint",
             Self::KeptAfterGap => "events are missing and older blocks were kept",
             Self::Delayed => {
-                "batches have waited for more than 3 s: a replay is running, the index is busy, or in a cluster the \
-                 shard's leader is slow or does not receive them"
+                "batches have waited for more than 3 s: a replay is running, the node lacks CPU time, or in a cluster \
+                 the shard's leader is slow or does not receive them"
             }
             Self::UnreadableMessages => "some of the engine's messages could not be read",
             Self::Behind => "some batches are not applied yet",
@@ -168,6 +171,9 @@ impl TrustReason {
             }
             Self::PushedBatchMissing => {
                 "a pushed batch is missing: send it again, or begin a new generation"
+            }
+            Self::Vanished => {
+                "the engine's address no longer accepts connections, and no batch has come since"
             }
             Self::DelayedInLog => {
                 "the shard's log entries have waited for more than 3 s: a disk is slow, or this node is overloaded"

@@ -152,6 +152,11 @@ impl ReconnectTracker {
         Some(failure)
     }
 
+    /// Returns the last failure that was reported since the last stable connection.
+    pub(super) fn last_failure(&self) -> Option<&LinkFailure> {
+        self.reported.last()
+    }
+
     /// Returns true if kvindex must reconnect, because libzmq gave up or the handshake timed out.
     pub(super) fn is_due(&self, now_ms: u64) -> bool {
         match self.state {

@@ -331,6 +331,14 @@ impl EngineLink for ZeroMqLink {
         })
     }
 
+    fn has_unread_bytes(&self) -> bool {
+        self.peers.publishers() > 0 && self.subscription.get().has_unread_bytes()
+    }
+
+    fn last_failure(&self) -> Option<String> {
+        self.connection.last_failure().map(ToString::to_string)
+    }
+
     fn was_cut(&self) -> bool {
         self.subscription.get().was_cut()
     }

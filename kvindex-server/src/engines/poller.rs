@@ -12,7 +12,9 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::replication::Role;
 use kvindex_core::{EngineKind, WorkerId};
-use kvindex_engines::{DESCRIBE_TIMEOUT, DescribeError, EngineAddress, ScrapeReader, ServedModels};
+use kvindex_engines::{
+    DESCRIBE_TIMEOUT, DescribeError, EngineAddress, EngineError, ScrapeReader, ServedModels,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,11 +156,13 @@ impl Poller {
             worker,
             address,
             report,
+            not_connected_at: None,
             described_at: None,
             is_unsettled: false,
             had_unknown_chunks: false,
         };
         let mut queue = CallQueue::Healthy;
+        let mut has_names = poll.report.models.is_some();
         loop {
             let turn = self
                 .engines
@@ -168,7 +172,10 @@ impl Poller {
             let ranks = self.node.tenant_rank_count(&poll.worker.spec.tenant);
             turn.meter().set_ranks(ranks);
             let began = Instant::now();
-            let has_names = poll.run(&turn).await;
+            let had_names = std::mem::replace(&mut has_names, poll.run(&turn).await);
+            if had_names && !has_names {
+                has_names = poll.run_until_judged(&turn).await;
+            }
             drop(turn);
             let has_hung =
                 began.elapsed() >= DESCRIBE_TIMEOUT || poll.report.metrics_problem.is_some();
@@ -234,6 +241,8 @@ struct WorkerPoll<'a> {
     worker: WorkerDefinition,
     address: EngineAddress,
     report: EngineReport,
+    /// Time of the first of the last calls that all got no connection.
+    not_connected_at: Option<Instant>,
     /// Time of the last attempt at a full description; `None` if the engine may have restarted
     /// since.
     described_at: Option<Instant>,
@@ -251,7 +260,17 @@ impl WorkerPoll<'_> {
         let Poller { engines, node, .. } = self.poller;
         let asked_at = Instant::now();
         let asked = engines.asked(&self.worker, &self.address, turn);
-        let models = match engines.reader.list_models(asked).await {
+        let listed = engines.reader.list_models(asked).await;
+        let is_lost = self.report.models.is_some()
+            && matches!(
+                listed,
+                Err(DescribeError::Call(EngineError::Unreachable(_)))
+            );
+        // One failure may be a lost packet.
+        let earlier = self.not_connected_at.or(self.report.unreachable_since);
+        self.report.unreachable_since = earlier.filter(|_| is_lost);
+        self.not_connected_at = is_lost.then(|| earlier.unwrap_or(asked_at));
+        let models = match listed {
             Ok(models) => models.served(&self.worker.base_names),
             Err(error) => {
                 // Keep the last known names: they are the best guess for an engine that is busy or
@@ -286,6 +305,16 @@ impl WorkerPoll<'_> {
         node.reports()
             .record_listing(&self.worker.spec.id, asked_at);
         true
+    }
+
+    /// Repeats a call that has just failed for the first time, to see at once whether the engine has
+    /// vanished. That call may have used an open connection, and only new ones show that.
+    async fn run_until_judged(&mut self, turn: &CallTurn) -> bool {
+        if self.run(turn).await {
+            return true;
+        }
+        let is_open = self.not_connected_at.is_some() && self.report.unreachable_since.is_none();
+        is_open && self.run(turn).await
     }
 
     /// Returns the first problem among the worker's metrics endpoints.

@@ -68,6 +68,7 @@ impl Node {
         let differing = Some(self.lags.load()).filter(|lags| !lags.all_agree());
         let delays = self.delays.lookup(self.state.index().shard_count());
         let unsupported = self.reports().unsupported();
+        let unreachable = self.reports().unreachable();
         let statuses = self.streams.lookup();
         let registry = self.state.registry();
         let over_budget = self.stream_budget.over_budget(&registry);
@@ -101,6 +102,9 @@ impl Node {
                 diverged,
                 lacks_descriptors,
                 unsupported_engine,
+                unreachable_for: unreachable
+                    .as_ref()
+                    .and_then(|workers| Some(workers.get(stream.worker)?.elapsed())),
                 ..NodeConditions::default()
             };
             StreamHealth {

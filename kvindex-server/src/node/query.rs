@@ -200,6 +200,8 @@ pub struct ListedStream {
     /// A problem for each tier on which most blocks have no position in a prompt: an alarm for the
     /// device, otherwise a warning.
     pub placement_problems: Vec<EngineProblem>,
+    /// Why the last connection to the engine failed, while there is none.
+    pub connection_failure: Option<String>,
 }
 
 impl Node {
@@ -483,6 +485,7 @@ impl Node {
                     let id = StreamId::new(worker.id.clone(), stream.dp_rank);
                     stream.caches = self.caches(&id, stream.trust.state, &capacities);
                     stream.placement_problems = self.placement_problems(worker, &id);
+                    stream.connection_failure = self.streams.connection_failure(&id);
                 }
                 listed
             })
@@ -614,6 +617,7 @@ fn listed_worker(
             hash_check: health.hash_check(),
             caches: Vec::new(),
             placement_problems: Vec::new(),
+            connection_failure: None,
         }
     };
     let streams = ranks.into_iter().map(stream).collect();

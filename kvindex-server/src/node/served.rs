@@ -23,6 +23,8 @@ pub struct EngineReport {
     /// Whether the last request for a full description succeeded, and the engine has kept
     /// responding since.
     pub is_described: bool,
+    /// Since when the engine has accepted no connection, if it answered before.
+    pub unreachable_since: Option<Instant>,
     /// Missing engine flags, differences between the engine and its worker's definition, or why the
     /// engine cannot be polled.
     pub problems: Vec<EngineProblem>,
@@ -184,6 +186,8 @@ struct ReportTable {
     candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
     /// Workers whose engine reported a version that the index does not support.
     unsupported: Arc<HashSet<WorkerId>>,
+    /// The reports' `unreachable_since`.
+    unreachable: Arc<HashMap<WorkerId, Instant>>,
 }
 
 impl ReportTable {
@@ -192,6 +196,9 @@ impl ReportTable {
         self.names.add(&stored);
         if stored.report.is_of_unsupported_engine() {
             Arc::make_mut(&mut self.unsupported).insert(worker.clone());
+        }
+        if let Some(since) = stored.report.unreachable_since {
+            Arc::make_mut(&mut self.unreachable).insert(worker.clone(), since);
         }
         self.workers.insert(worker, stored);
     }
@@ -202,6 +209,9 @@ impl ReportTable {
         };
         if self.unsupported.contains(worker) {
             Arc::make_mut(&mut self.unsupported).remove(worker);
+        }
+        if self.unreachable.contains_key(worker) {
+            Arc::make_mut(&mut self.unreachable).remove(worker);
         }
         self.names.remove(&stored);
     }
@@ -243,6 +253,13 @@ impl EngineReports {
             return None;
         }
         Some(Arc::clone(&table.unsupported))
+    }
+
+    /// Returns since when each unreachable engine has accepted no connection; `None` in the usual
+    /// case that there is none.
+    pub(super) fn unreachable(&self) -> Option<Arc<HashMap<WorkerId, Instant>>> {
+        let table = self.table.read();
+        (!table.unreachable.is_empty()).then(|| Arc::clone(&table.unreachable))
     }
 
     pub(super) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {

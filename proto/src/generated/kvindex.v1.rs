@@ -477,7 +477,8 @@ pub struct Trust {
     /// Sequence number of the last applied event batch; absent if none was applied.
     #[prost(uint64, optional, tag = "3")]
     pub applied_seq: ::core::option::Option<u64>,
-    /// Age in milliseconds of the oldest batch that is known to exist and not yet applied; 0 if there is none.
+    /// Age in milliseconds of the oldest batch that is known to exist and not yet applied; 0 if there is none. While
+    /// batches wait in the kernel or at the engine, the time since the node last had none to read.
     #[prost(uint64, tag = "4")]
     pub lag_ms: u64,
     /// Why the state is not `live`, or a problem that exists although it is; otherwise empty.
@@ -2492,6 +2493,9 @@ pub struct Served {
     /// The port of the engine's `/metrics`; 0 if that is the port of its API.
     #[prost(uint32, tag = "8")]
     pub metrics_port: u32,
+    /// The entries to plan in the index for one rank's device cache; 0 if the engine does not report its blocks.
+    #[prost(uint64, tag = "9")]
+    pub cache_entries: u64,
 }
 /// One event stream of a worker.
 #[cfg_attr(
@@ -2531,6 +2535,10 @@ pub struct WorkerStream {
     /// The device, and each other tier that has held blocks or has a known capacity; fastest first.
     #[prost(message, repeated, tag = "7")]
     pub caches: ::prost::alloc::vec::Vec<StreamCache>,
+    /// Why this node's last connection to `endpoint` failed. Empty while it is connected. A port that accepts no
+    /// connection gives no reason.
+    #[prost(string, tag = "8")]
+    pub connection_failure: ::prost::alloc::string::String,
 }
 /// What one rank holds on one tier.
 #[cfg_attr(

@@ -60,6 +60,9 @@ pub struct EngineDescription {
     pub block_size: Option<u32>,
     /// Capacity of one rank's device cache in tokens.
     pub cache_tokens: Option<u64>,
+    /// The entries to plan in the index for that cache, if the engine reports its blocks. A hybrid
+    /// model has blocks in each KV-cache group, so its tokens do not show that number.
+    pub cache_entries: Option<u64>,
     /// Properties of the cache that events do not show.
     pub cache: ReportedCache,
     /// The role of a prefill or a decode engine. Only SGLang reports it.
@@ -105,6 +108,7 @@ impl EngineDescription {
         self.has_metrics = earlier.has_metrics;
         self.block_size = earlier.block_size;
         self.cache_tokens = earlier.cache_tokens;
+        self.cache_entries = earlier.cache_entries;
         self.caches_prefixes = earlier.caches_prefixes;
         if self.ranks.is_none() {
             self.ranks.clone_from(&earlier.ranks);
@@ -631,6 +635,7 @@ impl EngineDescription {
             identity.set(KvProperty::BlockSize, &tokens.to_string());
         }
         self.cache_tokens = cache.tokens;
+        self.cache_entries = cache.entries;
         self.caches_prefixes = cache.caches_prefixes;
         self.cache.offload_chunk = offload_chunk(page);
         self.transfer.read_metrics(page);

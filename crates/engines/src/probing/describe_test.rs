@@ -308,3 +308,20 @@ async fn vllm_shows_the_chunk_of_its_host_tier() {
         assert_eq!(description.cache.offload_chunk, expected, "{page}");
     }
 }
+
+#[test]
+fn entries_follow_the_blocks_of_all_groups() {
+    for (layout, smallest, attention, tokens, entries) in [
+        ("plain", 16, 16, 16_000, 1000),
+        ("context parallelism", 16, 128, 128_000, 1000),
+        ("windows with equal blocks", 16, 16, 8000, 1000),
+        ("windows with small blocks", 64, 128, 35_000, 3000),
+    ] {
+        let rank = format!(
+            "vllm:cache_config_info{{block_size=\"{smallest}\",effective_attention_block_size=\"{attention}\",\
+             kv_cache_size_tokens=\"{tokens}\",num_gpu_blocks=\"2000\"}} 1\n"
+        );
+        let cache = crate::probing::metrics::CacheConfig::parse(&rank.repeat(2));
+        assert_eq!(cache.entries, Some(entries), "{layout}");
+    }
+}

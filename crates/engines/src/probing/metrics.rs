@@ -346,6 +346,10 @@ impl EngineMetrics {
     }
 }
 
+/// The memory that the index needs for a block of a hybrid model whose windows have smaller blocks
+/// than its full attention, in plain entries. It also records which small blocks make up a large one.
+const ENTRIES_PER_SMALL_BLOCK: u64 = 3;
+
 /// The settings of vLLM's cache, from the labels of `vllm:cache_config_info`.
 #[derive(Debug, Default)]
 pub(crate) struct CacheConfig {
@@ -356,6 +360,8 @@ pub(crate) struct CacheConfig {
     pub(crate) attention_block_size: Option<u32>,
     /// Capacity of one rank.
     pub(crate) tokens: Option<u64>,
+    /// See [`crate::EngineDescription::cache_entries`].
+    pub(crate) entries: Option<u64>,
     pub(crate) caches_prefixes: Option<bool>,
 }
 
@@ -367,16 +373,30 @@ impl CacheConfig {
             return Self::default();
         };
         let number = |label| first.label(label)?.parse::<u64>().ok();
-        // Older releases report only the total blocks of all ranks.
-        let from_blocks = || {
-            (number("num_gpu_blocks")? / (1 + ranks.count() as u64))
-                .checked_mul(number("block_size")?)
+        // vLLM reports the total blocks of all ranks, and older releases no tokens.
+        let blocks = number("num_gpu_blocks").map(|total| total / (1 + ranks.count() as u64));
+        let smallest = number("block_size");
+        let attention = number("effective_attention_block_size");
+        let tokens = number("kv_cache_size_tokens").or_else(|| blocks?.checked_mul(smallest?));
+        // Context parallelism enlarges the attention block too, but that model has only such blocks.
+        let is_hybrid =
+            blocks
+                .zip(attention)
+                .zip(tokens)
+                .is_some_and(|((blocks, size), tokens)| {
+                    tokens.div_ceil(size.max(1)).abs_diff(blocks) > blocks / 10
+                });
+        let has_small_blocks = is_hybrid && smallest != attention;
+        let entries_per_block = if has_small_blocks {
+            ENTRIES_PER_SMALL_BLOCK
+        } else {
+            1
         };
         Self {
-            block_size: number("block_size").and_then(|size| size.try_into().ok()),
-            attention_block_size: number("effective_attention_block_size")
-                .and_then(|size| size.try_into().ok()),
-            tokens: number("kv_cache_size_tokens").or_else(from_blocks),
+            block_size: smallest.and_then(|size| size.try_into().ok()),
+            attention_block_size: attention.and_then(|size| size.try_into().ok()),
+            tokens,
+            entries: blocks.map(|blocks| blocks.saturating_mul(entries_per_block)),
             caches_prefixes: first
                 .label("enable_prefix_caching")
                 .map(|word| word != "False"),

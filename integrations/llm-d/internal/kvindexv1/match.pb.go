@@ -1562,7 +1562,8 @@ type Trust struct {
 	Generation uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
 	// Sequence number of the last applied event batch; absent if none was applied.
 	AppliedSeq *uint64 `protobuf:"varint,3,opt,name=applied_seq,json=appliedSeq,proto3,oneof" json:"applied_seq,omitempty"`
-	// Age in milliseconds of the oldest batch that is known to exist and not yet applied; 0 if there is none.
+	// Age in milliseconds of the oldest batch that is known to exist and not yet applied; 0 if there is none. While
+	// batches wait in the kernel or at the engine, the time since the node last had none to read.
 	LagMs uint64 `protobuf:"varint,4,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`
 	// Why the state is not `live`, or a problem that exists although it is; otherwise empty.
 	Reason        string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`

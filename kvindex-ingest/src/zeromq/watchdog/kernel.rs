@@ -41,6 +41,12 @@ impl Descriptor {
         is_same_socket().then_some(read.unwrap_or(0))
     }
 
+    /// Returns true if the kernel has received bytes that libzmq has not read.
+    pub(super) fn has_unread_bytes(&self) -> bool {
+        let has_bytes = rustix::io::ioctl_fionread(self.fd).is_ok_and(|bytes| bytes > 0);
+        has_bytes && inode(self.fd) == Some(self.inode)
+    }
+
     /// Ends the connection. libzmq sees a network error, frees an incomplete message and closes the
     /// descriptor.
     pub(super) fn reset(&self) {

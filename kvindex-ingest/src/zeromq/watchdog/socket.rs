@@ -187,6 +187,13 @@ impl MeteredSocket {
         !self.meter.lock().events.is_empty()
     }
 
+    /// Returns true if the kernel has bytes that libzmq has not read.
+    pub(crate) fn has_unread_bytes(&self) -> bool {
+        let meter = self.meter.lock();
+        let mut connections = meter.connections.iter();
+        connections.any(|connection| connection.descriptor.has_unread_bytes())
+    }
+
     /// Returns true if the watchdog has closed a connection or discarded messages.
     pub(crate) fn was_cut(&self) -> bool {
         self.meter.lock().cut_at.is_some()

@@ -507,6 +507,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         blocks: stream.blocks as u64,
         hash_check: hash_check(stream.hash_check).into(),
         caches: stream.caches.iter().map(stream_cache).collect(),
+        connection_failure: stream.connection_failure.unwrap_or_default(),
     };
     let mut ranks = listed.definition.ranks();
     ranks.extend(listed.streams.iter().map(|stream| stream.dp_rank));
@@ -616,6 +617,11 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
         names: models.names,
         adapters: models.adapters,
         age_ms: None,
+        cache_entries: report
+            .description
+            .as_ref()
+            .and_then(|engine| engine.cache_entries)
+            .unwrap_or(0),
         metrics_port: report.metrics_port().unwrap_or(0).into(),
         adapter_paths: models.adapter_paths.into_iter().collect(),
         max_model_len: models.longest_sequence.unwrap_or(0),

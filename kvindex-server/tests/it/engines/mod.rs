@@ -1,6 +1,7 @@
 //! What a node learns from its engines over HTTP, and the workers of its configuration file.
 
 mod budgets;
+mod connections;
 mod describing;
 mod limits;
 mod pairs;

@@ -404,7 +404,7 @@ class EngineProblem(_message.Message):
     def __init__(self, message: _Optional[str] = ..., remedy: _Optional[str] = ..., alarm: bool = ..., flag: _Optional[str] = ...) -> None: ...
 
 class Served(_message.Message):
-    __slots__ = ("names", "adapters", "block_size", "cache_tokens", "max_model_len", "adapter_paths", "age_ms", "metrics_port")
+    __slots__ = ("names", "adapters", "block_size", "cache_tokens", "max_model_len", "adapter_paths", "age_ms", "metrics_port", "cache_entries")
     class AdapterPathsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -420,6 +420,7 @@ class Served(_message.Message):
     ADAPTER_PATHS_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     METRICS_PORT_FIELD_NUMBER: _ClassVar[int]
+    CACHE_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     adapters: _containers.RepeatedScalarFieldContainer[str]
     block_size: int
@@ -428,10 +429,11 @@ class Served(_message.Message):
     adapter_paths: _containers.ScalarMap[str, str]
     age_ms: int
     metrics_port: int
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ..., adapter_paths: _Optional[_Mapping[str, str]] = ..., age_ms: _Optional[int] = ..., metrics_port: _Optional[int] = ...) -> None: ...
+    cache_entries: int
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ..., adapter_paths: _Optional[_Mapping[str, str]] = ..., age_ms: _Optional[int] = ..., metrics_port: _Optional[int] = ..., cache_entries: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
-    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "caches")
+    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "caches", "connection_failure")
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -440,6 +442,7 @@ class WorkerStream(_message.Message):
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     HASH_CHECK_FIELD_NUMBER: _ClassVar[int]
     CACHES_FIELD_NUMBER: _ClassVar[int]
+    CONNECTION_FAILURE_FIELD_NUMBER: _ClassVar[int]
     dp_rank: int
     endpoint: str
     replay_endpoint: str
@@ -448,7 +451,8 @@ class WorkerStream(_message.Message):
     blocks: int
     hash_check: HashCheck
     caches: _containers.RepeatedCompositeFieldContainer[StreamCache]
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[_match_pb2.Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., caches: _Optional[_Iterable[_Union[StreamCache, _Mapping]]] = ...) -> None: ...
+    connection_failure: str
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[_match_pb2.Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., caches: _Optional[_Iterable[_Union[StreamCache, _Mapping]]] = ..., connection_failure: _Optional[str] = ...) -> None: ...
 
 class StreamCache(_message.Message):
     __slots__ = ("tier", "blocks", "tokens", "capacity_tokens", "eviction_age_ms")
