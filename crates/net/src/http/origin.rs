@@ -58,7 +58,7 @@ impl HostCheck<'_> {
         self.foreign_host(request)
     }
 
-    /// Returns the request's host if a web page could control that name, whoever the client is.
+    /// Returns the request's host if a web page could control that name. Ignores the client.
     pub fn foreign_host<B>(self, request: &Request<B>) -> Option<&str> {
         authority(request).filter(|host| !self.is_known(host))
     }

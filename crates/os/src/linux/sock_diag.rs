@@ -52,7 +52,7 @@ fn socket_uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let is_socket = reply[TYPE_AT..].starts_with(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     // Without such a connection, the kernel reports a listener on the client's port.
     let is_connection = reply[PORTS_AT..].starts_with(&ports(client, server));
-    // A socket that its program has closed has no inode, and can show uid 0 whoever opened it.
+    // A closed socket has no inode. It can show uid 0 even if another user opened it.
     let is_open = number(INODE_AT)? != 0;
     if is_socket && is_connection && is_open {
         number(UID_AT)

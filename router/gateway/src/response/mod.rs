@@ -559,7 +559,8 @@ mod tests {
     #[test]
     fn stream_is_cut_until_its_last_event_or_all_finish_reasons_have_arrived() {
         let choice = |reason| format!(r#"data: {{"choices":[{{"finish_reason":{reason}}}]}}"#);
-        let (open, finished) = (choice("null"), choice(r#""stop""#));
+        let open = choice("null");
+        let finished = choice(r#""stop""#);
         for (events, sequences, is_cut) in [
             (vec![], 1, true),
             (vec![open.as_str()], 1, true),

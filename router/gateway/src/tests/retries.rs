@@ -355,7 +355,8 @@ async fn engine_that_does_not_generate_gets_no_completion() {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_that_fails_probes_gets_a_trial_unless_its_core_is_dead() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
-    let (dead, alive) = (&rig.engines[0], &rig.engines[1]);
+    let dead = &rig.engines[0];
+    let alive = &rig.engines[1];
     dead.engine
         .answer("/health", StatusCode::SERVICE_UNAVAILABLE);
     for worker in &rig.engines {
