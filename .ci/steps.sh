@@ -21,7 +21,7 @@ engines=(e2e-engines e2e-late_join e2e-readme e2e-fleets e2e-stores)
 # if they are named, if .ci/check selects them, and in .ci/nightly.
 long=(e2e-game_day e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade e2e-growth e2e-request_log
     e2e-released e2e-chart_upgrade e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart e2e-llm_d_simulator e2e-life_cycle e2e-models
-    e2e-eviction_age go)
+    e2e-eviction_age e2e-snapshots e2e-behind go)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"

@@ -19,7 +19,7 @@ pub use crate::query::prompt::local_hashes;
 pub use crate::role::EngineRole;
 pub use crate::sharded::{
     CacheDuplication, EvictionBudget, ExportedPiece, IndexInternals, PreparedQuery, Recovery,
-    SampleNeed, SampledStream, ShardLimit, ShardWriter, StreamRange,
+    SampleNeed, SampledStream, ShardLimit, ShardWriter, SnapshotNeed, StreamRange,
 };
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};

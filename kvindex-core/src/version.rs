@@ -25,7 +25,8 @@ impl Version {
     /// Version 2. Its rules are in `index/apply/`: `marks.rs`, `parts.rs` and `Applier::is_set`.
     pub const TWO: Self = Self(2);
 
-    /// Version 3. An eviction from the device lets prefixes be recovered; see `index/apply/remove.rs`.
+    /// Version 3, the first with [`Command::Snapshot`]. Its rules are in `index/apply/`: `restore.rs`,
+    /// `shared_store.rs` and `remove::evict`.
     pub const THREE: Self = Self(3);
 
     /// Returns a copy of a command without what the nodes of this version cannot read; `None` if

@@ -1,7 +1,8 @@
 //! Follows engines, and prints how much of each prompt they have cached.
 //!
-//! Each argument is the publisher and the replay socket of one engine. Each line of the input is a
-//! prompt, as token ids. The output for each prompt ends with an empty line:
+//! Each argument is the publisher and the replay socket of one engine, and optionally its snapshot
+//! socket. Each line of the input is a prompt, as token ids. The output for each prompt ends with an
+//! empty line:
 //!
 //! ```text
 //! $ follow tcp://10.0.0.7:5557,tcp://10.0.0.7:6590
@@ -17,9 +18,15 @@ use kvindex_ingest::{Engine, FleetIndex, Query};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let fleet = FleetIndex::new()?;
     for (number, sockets) in std::env::args().skip(1).enumerate() {
-        let (publisher, replay) = sockets.split_once(',').ok_or("expected PUBLISHER,REPLAY")?;
-        let engine = Engine::new(format!("engine-{number}"), "model", publisher);
-        fleet.add(engine.with_replay(replay)).await?;
+        let mut sockets = sockets.split(',');
+        let both = sockets.next().zip(sockets.next());
+        let (publisher, replay) = both.ok_or("expected PUBLISHER,REPLAY[,SNAPSHOTS]")?;
+        let mut engine =
+            Engine::new(format!("engine-{number}"), "model", publisher).with_replay(replay);
+        if let Some(snapshots) = sockets.next() {
+            engine = engine.with_snapshots(snapshots);
+        }
+        fleet.add(engine).await?;
     }
     if let Err(error) = fleet.wait_until_ready(Duration::from_secs(10)).await {
         // Continue: engines that are not ready are still followed, and their matches are marked as

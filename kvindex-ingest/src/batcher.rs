@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
+use kvindex_core::command::{Batch, GapPolicy, SnapshotPart, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{BatchSeq, Command, StreamId};
 
@@ -120,6 +120,16 @@ impl Batcher {
             at_ms,
             registration: stream.registration,
         });
+    }
+
+    /// Adds a part of a snapshot of the engine.
+    pub(crate) fn snapshot_part(&mut self, part: SnapshotPart) {
+        self.open = None;
+        self.size = self.size.plus(CommandSize {
+            blocks: part.batch.blocks(),
+            bytes: part.entry_bytes(),
+        });
+        self.commands.push(Command::Snapshot(part));
     }
 
     /// Returns true if the commands must be taken before more are added.

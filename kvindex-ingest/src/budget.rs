@@ -230,6 +230,7 @@ mod tests {
 
     fn arrival(seq: u64, bytes: usize) -> Arrival<()> {
         Arrival {
+            names_publisher: false,
             seq,
             digest: seq,
             bytes,

@@ -34,6 +34,10 @@ pub struct IngestCounters {
     pub replays_requested: Counter,
     /// Replays that timed out, broke off or returned invalid messages.
     pub replays_failed: Counter,
+    /// Snapshots of engines that were received completely.
+    pub snapshots: Counter,
+    /// Requests for a snapshot or a cursor that timed out, were refused or had an invalid reply.
+    pub snapshots_failed: Counter,
     /// Bytes buffered now: backlogs, batches waiting for a replay, and commands in flight to the
     /// index.
     pub held_bytes: Gauge,

@@ -15,13 +15,14 @@ pub use crate::counters::{Counter, Gauge, IngestCounters};
 pub use crate::limits::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
 pub use crate::link::{
     EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Misdirection,
-    Payload, ReplayMessage,
+    Payload, ReplayMessage, SnapshotReply, SnapshotRequest,
 };
 pub use crate::prefix_recovery::{
     HashSettings, PrefixRecovery, Sample, SampleCounters, SampledChains,
 };
 pub use crate::profile_check::HashCheck;
 pub use crate::service::StartMode;
+pub use crate::sink::{is_near_cap, wants_snapshot_under_cap};
 pub use crate::standby::SETTLED_MS;
 pub use crate::status::{Reception, StreamStatuses};
 pub use crate::trust::evaluate::{

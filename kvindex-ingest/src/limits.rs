@@ -49,12 +49,19 @@ pub(crate) const MESSAGES_PER_ROUND: usize = 512;
 /// Longest ZeroMQ topic or endpoint text in bytes.
 pub(crate) const MAX_ENDPOINT_BYTES: usize = 1024;
 
-/// Streams per ZeroMQ context. libzmq allows 1023 sockets per context, and a stream has up to ten:
-/// its subscription, a replay, and the previous replay while it closes, each with a socket pair
-/// that monitors its connection.
-pub(crate) const MAX_STREAMS_PER_CONTEXT: usize = 100;
+/// Streams per ZeroMQ context. libzmq allows 1023 sockets per context, and a stream has up to 15: its
+/// subscription, a replay, a snapshot, and the previous replay and snapshot while they close, each
+/// with a socket pair that monitors its connection.
+pub(crate) const MAX_STREAMS_PER_CONTEXT: usize = 64;
 
-/// Maximum number of file descriptors that a subscription or a replay uses. The socket and both
+/// Largest snapshot of an engine, in bytes of log entries. A block takes 16, and SGLang's snapshots
+/// have at most a million blocks by default.
+pub(crate) const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
+
+/// Longest time from the request of a snapshot to its last chunk, in milliseconds.
+pub(crate) const MAX_SNAPSHOT_MS: u64 = 60_000;
+
+/// Maximum number of file descriptors that a subscription, a replay or a snapshot uses. The socket and both
 /// ends of its monitor use two each, or one if libzmq was compiled with eventfd. The connection
 /// uses another, as does the search for a reachable address of a host name.
 pub const DESCRIPTORS_PER_SOCKET: usize = 8;

@@ -3,6 +3,7 @@
 
 use futures_util::future::BoxFuture;
 use kvindex_core::ids::Generation;
+use kvindex_core::internal::SnapshotNeed;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{Command, KvIndex, StreamId};
 
@@ -22,7 +23,8 @@ pub struct Rejected;
 ///
 /// [`KvIndex`] implements it. Implement it yourself to observe the commands on their way to an
 /// index, or to write them to a replicated log first. A sink receives [`Command::Events`],
-/// [`Command::NewGeneration`] and [`Command::Gap`], already in order and without duplicates.
+/// [`Command::NewGeneration`] and [`Command::Gap`], already in order and without duplicates. It also
+/// receives [`Command::Snapshot`] if it [asks for one](Self::wants_snapshot).
 ///
 /// # Examples
 ///
@@ -125,11 +127,50 @@ pub trait CommandSink: Send + Sync + 'static {
         None
     }
 
+    /// Returns true if a stream [with snapshots](Subscription::with_snapshots) should fetch one now.
+    /// The stream asks after a gap, and about once a second.
+    ///
+    /// By default, that is so while the [index](Self::index) lacks blocks that a snapshot would
+    /// restore. If you evict blocks to keep a memory cap, return false near the cap, because the
+    /// snapshot would bring them back.
+    fn wants_snapshot(&self, stream: &StreamId) -> bool {
+        let index = self.index();
+        index.is_some_and(|index| index.internal().snapshot_need(stream).is_some())
+    }
+
+    /// Returns false while older programs read the stream too, which recognize a batch only by the
+    /// digest of its payload.
+    #[doc(hidden)]
+    fn knows_publisher_ids(&self) -> bool {
+        true
+    }
+
     /// Returns true if [`position`](Self::position) is up to date. Only a replica of a log needs to
     /// implement it: it returns false while it may lack commands that another process has
     /// committed.
     fn is_fresh(&self, _stream: &StreamId) -> bool {
         true
+    }
+}
+
+/// Returns true if an index of `size` is so close to its `cap` that restoring evicted blocks would only
+/// evict others. An eviction stops at 95 % of the cap, which must count as close.
+#[must_use]
+pub fn is_near_cap(size: usize, cap: usize) -> bool {
+    size > cap / 5 * 4
+}
+
+/// Returns true if a stream of an index with a memory cap should fetch a snapshot. A gap always gets
+/// one, because it recurs only if more batches are lost.
+pub fn wants_snapshot_under_cap(
+    index: &KvIndex,
+    stream: &StreamId,
+    is_near_cap: impl FnOnce() -> bool,
+) -> bool {
+    match index.internal().snapshot_need(stream) {
+        Some(SnapshotNeed::MissedEvents) => true,
+        Some(SnapshotNeed::DroppedBlocks) => !is_near_cap(),
+        None => false,
     }
 }
 

@@ -51,6 +51,8 @@ pub struct Subscription {
     pub endpoint: String,
     /// The engine's ROUTER socket for replays, if it has one.
     pub replay_endpoint: Option<String>,
+    /// The engine's ROUTER socket for snapshots of its cache, if it has one.
+    pub snapshot_endpoint: Option<String>,
     /// Topic prefix to subscribe to; empty for all.
     pub topic: String,
     /// What to do with the stream's blocks when lost events cannot be recovered.
@@ -79,6 +81,7 @@ impl Subscription {
             profile: worker.profile(),
             endpoint: endpoint.into(),
             replay_endpoint: None,
+            snapshot_endpoint: None,
             topic: String::new(),
             gap_policy: GapPolicy::Purge,
             hash_profile: None,
@@ -94,6 +97,18 @@ impl Subscription {
     pub fn with_replay(self, endpoint: impl Into<String>) -> Self {
         Self {
             replay_endpoint: Some(endpoint.into()),
+            ..self
+        }
+    }
+
+    /// Sets the engine's snapshot socket, the `snapshot_endpoint` of SGLang 1.0.2 and later.
+    ///
+    /// If a replay cannot fill a gap, the stream then fetches a list of the engine's blocks, and is
+    /// exact again. The sink receives it as [`Command::Snapshot`](kvindex_core::Command::Snapshot).
+    #[must_use]
+    pub fn with_snapshots(self, endpoint: impl Into<String>) -> Self {
+        Self {
+            snapshot_endpoint: Some(endpoint.into()),
             ..self
         }
     }

@@ -98,6 +98,7 @@ pub fn log_entry(entry: &[u8]) -> bool {
 fn count_hashes(commands: &[ShardCommand]) -> usize {
     let batches = commands.iter().flat_map(|command| match command {
         ShardCommand::Index(Command::Events(events)) => events.batches.as_slice(),
+        ShardCommand::Index(Command::Snapshot(part)) => std::slice::from_ref(&part.batch),
         _ => &[],
     });
     let changes = batches.flat_map(|batch| &batch.changes);

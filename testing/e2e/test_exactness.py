@@ -133,6 +133,17 @@ SGLANG_CASES = {
     "window": [draw(11, "sglang", layout="window", host_size=0)],
     "window, with a host tier": [draw(9, "sglang", layout="window", host_size=1.2)],
     "Mamba": [draw(20, "sglang", layout="mamba", host_size=0)],
+    "a late start and lost batches": [
+        draw(
+            3,
+            "sglang",
+            layout="plain",
+            host_size=2,
+            event_format=None,
+            late_start=40,
+            outages=0.03,
+        )
+    ],
     "host pages that are announced twice": [
         draw(
             2,
@@ -142,6 +153,8 @@ SGLANG_CASES = {
             mamba_states=24,
             host_size=1.2,
             host_write_policy="write_through",
+            late_start=0,
+            outages=0,
             mix=(1, 6, 1, 0),
             documents=16,
             system_tokens=200,

@@ -45,6 +45,7 @@ impl Engines {
                 endpoint: engine.publish.clone(),
                 replay_endpoint: engine.replay.clone(),
                 topic: engine.topic.clone(),
+                snapshot_endpoint: String::new(),
             };
             let request = v1::RegisterRequest {
                 worker_id: engine.name.clone(),

@@ -147,6 +147,8 @@ pub struct BlockChanges {
     pub(super) worker: Arc<WorkerSpec>,
     /// Time of the events in the command; `None` if they are new.
     pub(super) events_ms: Option<u64>,
+    /// Whether the changes come from a snapshot of the engine.
+    pub(crate) is_restored: bool,
     threshold: u64,
     dp_rank: Option<DpRank>,
     tracked: Vec<BlockChange>,
@@ -170,6 +172,7 @@ impl BlockChanges {
         Self {
             worker,
             events_ms: None,
+            is_restored: false,
             threshold,
             dp_rank: None,
             tracked: Vec::new(),
@@ -253,6 +256,11 @@ impl BlockChanges {
             | ChangeEvent::Generation { .. }
             | ChangeEvent::Registered { .. } => {}
         }
+    }
+
+    /// Marks the blocks as coming from a snapshot of their engine, which has computed them earlier.
+    pub fn mark_as_restored(&mut self) {
+        self.is_restored = true;
     }
 
     /// Reads what only the engine's events show: their time, their own hashes, and the block sizes

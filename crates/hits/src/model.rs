@@ -346,7 +346,8 @@ impl ModelHits {
             });
         }
         let is_history = |at_ms| state.engines.is_history(&changes.worker.id, at_ms);
-        if computed.blocks > 0 && !changes.events_ms.is_some_and(is_history) {
+        if computed.blocks > 0 && !changes.is_restored && !changes.events_ms.is_some_and(is_history)
+        {
             state.timeline.at(now_ms).computed.merge(computed);
             state.total.computed.merge(computed);
         }

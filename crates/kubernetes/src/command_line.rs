@@ -96,11 +96,12 @@ pub(crate) enum Launch {
     Unknown,
 }
 
-/// Ports on which an engine publishes and replays its events.
+/// Ports on which an engine publishes and replays its events, and serves snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EventPorts {
     pub(crate) publish: u16,
     pub(crate) replay: Option<u16>,
+    pub(crate) snapshots: Option<u16>,
     /// The address that the engine binds.
     pub(crate) bound: IpAddr,
 }
@@ -219,6 +220,7 @@ struct EventsConfig {
     publisher: Option<String>,
     endpoint: Option<String>,
     replay_endpoint: Option<String>,
+    snapshot_endpoint: Option<String>,
     bind: Option<bool>,
 }
 
@@ -578,12 +580,19 @@ impl FlagList {
             return Err(NoEvents::Unreadable(note));
         };
         let replay = config.replay_endpoint.as_deref();
-        if let Some(endpoint) = replay.filter(|endpoint| endpoint_port(endpoint).is_none()) {
-            notes.push(unreadable("replay_endpoint", endpoint, "a fixed TCP port"));
+        let snapshots = config.snapshot_endpoint.as_deref();
+        for (field, endpoint) in [
+            ("replay_endpoint", replay),
+            ("snapshot_endpoint", snapshots),
+        ] {
+            if let Some(endpoint) = endpoint.filter(|endpoint| endpoint_port(endpoint).is_none()) {
+                notes.push(unreadable(field, endpoint, "a fixed TCP port"));
+            }
         }
         Ok(EventPorts {
             publish,
             replay: replay.and_then(endpoint_port),
+            snapshots: snapshots.and_then(endpoint_port),
             bound: EventSocket::parse(endpoint, 0)
                 .and_then(|socket| socket.ip)
                 .unwrap_or(ANY_IPV4),

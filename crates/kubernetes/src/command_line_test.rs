@@ -66,7 +66,8 @@ fn every_way_to_write_a_command_gives_the_same_engine() {
             Ok(EventPorts {
                 publish: 6000,
                 replay: Some(6100),
-                bound: ANY_IPV4
+                bound: ANY_IPV4,
+                snapshots: None,
             }),
             "{arguments:?}"
         );
@@ -84,6 +85,13 @@ fn every_way_to_write_a_command_gives_the_same_engine() {
         parse_in_group(&["envoy", "--config", "x", "--port", "1"], None),
         None
     );
+}
+
+#[test]
+fn snapshot_port_is_read() {
+    let config = r#"{"publisher":"zmq","snapshot_endpoint":"tcp://*:5590"}"#;
+    let flags = parse(&["sglang", "serve", "m", "--kv-events-config", config]);
+    assert_eq!(flags.events.unwrap().snapshots, Some(5590));
 }
 
 #[test]
@@ -105,7 +113,8 @@ fn sglang_is_recognized_in_all_its_forms() {
             Ok(EventPorts {
                 publish: 5557,
                 replay: None,
-                bound: ANY_IPV4
+                bound: ANY_IPV4,
+                snapshots: None,
             })
         );
     }

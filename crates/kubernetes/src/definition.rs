@@ -104,6 +104,7 @@ impl FoundEngine {
             stream.endpoint = endpoint;
             stream.dp_rank.0 += first;
             stream.replay_endpoint = stream.replay_endpoint.as_deref().and_then(shifted);
+            stream.snapshot_endpoint = stream.snapshot_endpoint.as_deref().and_then(shifted);
         }
     }
 }
@@ -342,12 +343,12 @@ fn is_label_form(label: &str, name: Option<&str>) -> bool {
 
 fn stream(ip: IpAddr, ports: &RankPorts) -> RawStream {
     let host = host(ip);
+    let endpoint = |port: u32| format!("tcp://{host}:{port}");
     RawStream {
         dp_rank: ports.rank,
-        endpoint: format!("tcp://{host}:{}", ports.publish),
-        replay_endpoint: ports
-            .replay
-            .map_or_else(String::new, |port| format!("tcp://{host}:{port}")),
+        endpoint: endpoint(ports.publish),
+        replay_endpoint: ports.replay.map(endpoint).unwrap_or_default(),
+        snapshot_endpoint: ports.snapshots.map(endpoint).unwrap_or_default(),
         ..RawStream::default()
     }
 }

@@ -216,7 +216,9 @@ fn readiness_of_a_pod_changes_its_worker_and_keeps_its_blocks() {
     };
     assert!(!worker(true).pod_unready);
     assert!(worker(false).pod_unready);
-    assert!(worker(true).keeps_blocks_under(&worker(false)));
+    assert!(
+        worker(true).keeps_blocks_under(&worker(false), kvindex_core::internal::Version::NEWEST)
+    );
 }
 
 #[test]
@@ -478,6 +480,7 @@ fn events_come_from_the_address_that_the_engine_binds() {
                 publish: 5557,
                 replay: None,
                 bound: bound.parse().unwrap(),
+                snapshots: None,
             }],
             ..EngineFacts::default()
         };
@@ -699,6 +702,7 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
                 publish: 7000 * rank,
                 replay: Some(rank),
                 bound: ANY_IPV4,
+                snapshots: None,
             })
             .into(),
         has_port_per_rank: false,

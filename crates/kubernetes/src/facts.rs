@@ -21,6 +21,7 @@ pub(crate) struct RankPorts {
     pub(crate) rank: u32,
     pub(crate) publish: u32,
     pub(crate) replay: Option<u32>,
+    pub(crate) snapshots: Option<u32>,
     /// The address that the rank binds, which is usually [`ANY_IPV4`].
     pub(crate) bound: IpAddr,
 }
@@ -32,6 +33,7 @@ impl RankPorts {
             rank: self.rank.saturating_add(offset),
             publish: self.publish.saturating_add(offset),
             replay: self.replay.map(|port| port.saturating_add(offset)),
+            snapshots: self.snapshots.map(|port| port.saturating_add(offset)),
             ..self
         }
     }
@@ -65,10 +67,12 @@ impl EngineFacts {
         let publishers = description.sources_on_first_machine().filter_map(|source| {
             let publisher = source.publisher.as_ref().filter(may_be_in_pod)?;
             let replay = source.replay.as_ref().filter(may_be_in_pod);
+            let snapshots = source.snapshots.as_ref().filter(may_be_in_pod);
             Some(RankPorts {
                 rank: source.rank,
                 publish: publisher.port.into(),
                 replay: replay.map(|socket| socket.port.into()),
+                snapshots: snapshots.map(|socket| socket.port.into()),
                 bound: publisher.ip.unwrap_or(ANY_IPV4),
             })
         });
@@ -107,10 +111,12 @@ impl EngineFacts {
         let publishers = worker.streams.iter().filter_map(|stream| {
             let publisher = socket(&stream.endpoint)?;
             let replay = stream.replay_endpoint.as_deref().and_then(socket);
+            let snapshots = stream.snapshot_endpoint.as_deref().and_then(socket);
             Some(RankPorts {
                 rank: stream.dp_rank.0,
                 publish: publisher.port.into(),
                 replay: replay.map(|socket| socket.port.into()),
+                snapshots: snapshots.map(|socket| socket.port.into()),
                 bound: match publisher.ip {
                     Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
                     _ => ANY_IPV4,

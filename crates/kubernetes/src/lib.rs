@@ -71,7 +71,7 @@ pub use inference_pool::{InferencePool, PoolPod, PoolPods};
 pub use mooncake::{MasterNotFound, mooncake_masters};
 pub use nearest::NearTerm;
 pub use objects::KubeObjects;
-pub use plan::{KnownWorker, ReconcilePlan, SettingsState, keep_stored_clear_policies, plan};
+pub use plan::{KnownWorker, ReconcilePlan, SettingsState, plan};
 pub use probe::PortState;
 pub use selector::{Selector, SelectorError};
 pub use states::{EngineState, EngineStates};

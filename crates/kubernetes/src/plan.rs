@@ -108,16 +108,6 @@ pub fn plan(
     plan
 }
 
-/// Lets each found engine [keep](WorkerDefinition::keep_stored_clear_policy) what its registered
-/// worker has for `cleared`, which a pod cannot state. Call it before [`plan`].
-pub fn keep_stored_clear_policies(found: &mut Evaluation, known: &[KnownWorker]) {
-    for registered in known.iter().map(|known| &known.definition) {
-        if let Some(engine) = found.engines.get_mut(&registered.spec.id) {
-            engine.definition.keep_stored_clear_policy(registered);
-        }
-    }
-}
-
 /// Returns whether registering `found` would leave the worker as it is.
 fn is_registered_as(found: &WorkerDefinition, registered: &WorkerDefinition) -> bool {
     if registered.transfer.reported.is_none() && registered.reported_cache.is_empty() {

@@ -6,7 +6,6 @@ use crate::engines::evaluate;
 use crate::engines::tests::{end_deletion, pod, seen, settings};
 use crate::objects::Pod;
 use kvindex_core::command::GapPolicy;
-use kvindex_core::engine::ClearPolicy;
 
 const CURRENT: WatchHealth = WatchHealth {
     pods: true,
@@ -54,22 +53,6 @@ fn found_workers_are_registered_once() {
     let there = found(vec![pod("a", "10.0.0.1"), pod("b", "10.0.0.2")]);
     assert_eq!(numbers(&plan(&there, &[], CURRENT, Tried)), (2, 0, 0));
     assert!(plan(&there, &discovered(&there), CURRENT, Tried).is_empty());
-}
-
-#[test]
-fn running_pod_keeps_the_clear_policy_that_an_older_program_has_stored() {
-    let mut there = found(vec![pod("a", "10.0.0.1")]);
-    let mut known = discovered(&there);
-    known[0].definition.spec.cleared = ClearPolicy::Device;
-    keep_stored_clear_policies(&mut there, &known);
-    assert!(plan(&there, &known, CURRENT, Tried).is_empty());
-
-    let mut again = pod("a", "10.0.0.1");
-    again.containers[0].run.as_mut().unwrap().restarts = 1;
-    let mut restarted = found(vec![again]);
-    keep_stored_clear_policies(&mut restarted, &known);
-    let plan = plan(&restarted, &known, CURRENT, Tried);
-    assert_eq!(plan.register[0].spec.cleared, ClearPolicy::default());
 }
 
 #[test]

@@ -125,11 +125,13 @@ fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, NoEvents> {
         }),
     };
     let bound = events.as_ref().map_or(ANY_IPV4, |events| events.bound);
+    let snapshots = events.as_ref().ok().and_then(|events| events.snapshots);
     let at_rank = |publish: u16, replay: Option<u16>| {
         RankPorts {
             rank: 0,
             publish: publish.into(),
             replay: replay.map(u32::from),
+            snapshots: snapshots.map(u32::from),
             bound,
         }
         .plus(rank)

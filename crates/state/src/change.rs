@@ -285,9 +285,9 @@ impl State {
             if if_different == IfDifferent::Refuse {
                 return ChangeAnswer::Differs(known.definition.differences(&definition));
             }
-            if known.can_keep_streams(&definition) {
+            if known.can_keep_streams(&definition, at.version) {
                 since = known.since;
-            } else if !known.definition.keeps_blocks_under(&definition) {
+            } else if !known.definition.keeps_blocks_under(&definition, at.version) {
                 self.apply(
                     &[Command::Unregister { worker: id.clone() }],
                     at.version,

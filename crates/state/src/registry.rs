@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 use kvindex_core::ids::Registration;
-use kvindex_core::internal::StreamRef;
+use kvindex_core::internal::{StreamRef, Version};
 use kvindex_core::{DpRank, StreamId, WorkerId};
 
 use super::block_sizes::BlockSizes;
@@ -69,9 +69,10 @@ impl RegisteredWorker {
 
     /// Returns true if the worker's event subscriptions can continue under the new definition,
     /// because only descriptive fields differ. No other rule reopens a stream.
-    pub fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
+    pub fn can_keep_streams(&self, definition: &WorkerDefinition, version: Version) -> bool {
         let known = &self.definition;
-        known.keeps_blocks_under(definition)
+        known.keeps_blocks_under(definition, version)
+            && known.streams == definition.streams
             && known.gap_policy == definition.gap_policy
             && known.hash_profile == definition.hash_profile
     }

@@ -12,7 +12,7 @@ pub struct StreamCounts {
     pub ranks: usize,
     /// Streams that a node subscribes to.
     pub streams: usize,
-    /// Those of the streams that have a replay endpoint.
+    /// The streams' replay endpoints and snapshot endpoints.
     pub replays: usize,
     /// Those of the streams whose endpoint a node binds.
     pub bound: usize,
@@ -26,7 +26,11 @@ impl StreamCounts {
         Self {
             ranks: 0,
             streams: 1,
-            replays: source.replay_endpoint.is_some().into(),
+            replays: source
+                .replay_endpoint
+                .iter()
+                .chain(&source.snapshot_endpoint)
+                .count(),
             bound: binds.into(),
         }
     }

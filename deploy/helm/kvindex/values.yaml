@@ -189,7 +189,7 @@ networkPolicy:
   # The peers that may scrape /metrics; needed for a ServiceMonitor. Only these can reach the admin ports.
   monitoring: []
   # The ports of engines that nodes may call, in addition to those of the router and of the picker's pool.
-  # Data-parallel rank n publishes and replays at the first port plus n.
+  # Data-parallel rank n publishes, replays and serves snapshots at the first port plus n.
   enginePorts:
     - {from: 5557, to: 5620}
     - {from: 6557, to: 6620}

@@ -9,6 +9,7 @@ mod report;
 mod running;
 mod serving;
 mod shared_endpoints;
+mod snapshots;
 mod stores;
 mod tokenizer;
 mod workers;

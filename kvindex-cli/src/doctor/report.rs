@@ -4,6 +4,7 @@
 use kvindex_server::preflight::{CheckStatus, Finding};
 use std::collections::HashMap;
 
+use super::snapshots::SNAPSHOTS_CHECK;
 use super::{ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SELF_CHECK, SERVING_CHECK};
 use crate::printable;
 use crate::wrap::wrapped;
@@ -57,7 +58,7 @@ pub(super) fn text(findings: &[Finding], detail: Detail, width: usize) -> String
 }
 
 fn is_always_shown(finding: &Finding) -> bool {
-    let is_about_option = [PULLS_CHECK, ADMISSION_CHECK].contains(&finding.check);
+    let is_about_option = [PULLS_CHECK, ADMISSION_CHECK, SNAPSHOTS_CHECK].contains(&finding.check);
     let is_option_on = is_about_option && finding.verdict == CheckStatus::Ok;
     let is_unchecked = finding.check == SELF_CHECK && finding.verdict == CheckStatus::Skipped;
     is_headline(finding) || is_problem(finding) || is_option_on || is_unchecked

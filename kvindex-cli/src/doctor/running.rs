@@ -101,6 +101,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             streams(worker, findings);
         }
         findings.extend(partial_streams(&listed.workers));
+        findings.extend(super::snapshots::advice(&listed.workers));
         findings.extend(capacity::check(listed));
         findings.extend(capacity::check_shards(listed, shards));
         findings.extend(stores::check(listed));
@@ -381,7 +382,7 @@ fn engine_commands(workers: &[v1::Worker]) -> Vec<Finding> {
     findings
 }
 
-fn lacks_earlier_blocks(trust: &v1::Trust) -> bool {
+pub(super) fn lacks_earlier_blocks(trust: &v1::Trust) -> bool {
     trust.reason == TrustReason::Incomplete.to_string()
 }
 

@@ -89,6 +89,9 @@ pub(crate) struct RegisterArgs {
     /// ZeroMQ ROUTER endpoint of rank 0, used to request lost batches
     #[arg(long, value_name = "ENDPOINT", requires = "endpoint")]
     replay_endpoint: Option<String>,
+    /// ZeroMQ ROUTER endpoint of rank 0, used to request snapshots of the engine's cache
+    #[arg(long, value_name = "ENDPOINT", requires = "endpoint")]
+    snapshot_endpoint: Option<String>,
     /// ZeroMQ topic to subscribe to [default: all topics]
     #[arg(long, requires = "endpoint")]
     topic: Option<String>,
@@ -186,6 +189,7 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
         gap_policy: args.gap_policy.unwrap_or_default().into(),
         endpoint: args.endpoint.unwrap_or_default(),
         replay_endpoint: args.replay_endpoint.unwrap_or_default(),
+        snapshot_endpoint: args.snapshot_endpoint.unwrap_or_default(),
         topic: args.topic.unwrap_or_default(),
         data_parallel_size: args.data_parallel_size.unwrap_or(0),
         replace: args.replace,

@@ -147,6 +147,7 @@ fn registration(worker: &v1::Worker) -> v1::RegisterRequest {
             // and are not part of the registration.
             endpoint: stream.endpoint?,
             replay_endpoint: stream.replay_endpoint.unwrap_or_default(),
+            snapshot_endpoint: stream.snapshot_endpoint.unwrap_or_default(),
             topic: stream.topic,
         })
     });
@@ -183,6 +184,7 @@ fn registration(worker: &v1::Worker) -> v1::RegisterRequest {
         // each rank.
         endpoint: String::new(),
         replay_endpoint: String::new(),
+        snapshot_endpoint: String::new(),
         topic: String::new(),
         data_parallel_size: 0,
         replace: false,

@@ -316,13 +316,11 @@ fn directories_of_the_older_layout_give_the_same_answers_or_are_partial() {
     }
 }
 
-/// The older program stored its default of `cleared`, and a changed value drops a worker's blocks.
+/// The older program stored its default of `cleared`, and the rules before version 3 drop a worker's
+/// blocks if that changes.
 #[test]
-fn listed_worker_of_the_older_layout_keeps_its_blocks_unless_its_entry_changes_cleared() {
-    for (line, cleared, blocks) in [
-        ("", "device", 8),
-        ("cleared = 'device_and_host'", "device_and_host", 0),
-    ] {
+fn listed_worker_of_the_older_layout_takes_the_cleared_of_its_entry_and_keeps_its_blocks() {
+    for (line, cleared) in [("", "device_and_host"), ("cleared = 'device'", "device")] {
         let directory = OLDER_LAYOUT.directory("segments-snapshots");
         let folder = Folder::new("listed");
         let config = folder.file("kvindex.toml");
@@ -330,11 +328,12 @@ fn listed_worker_of_the_older_layout_keeps_its_blocks_unless_its_entry_changes_c
             "[[workers]]\nworker_id = 'counting'\nmodel = 'plain'\nlabels = {listed = 'yes'}";
         fs::write(&config, format!("{entry}\n{line}")).unwrap();
         let node = serve_until_ready(&[&["--config", &config], &directory.flags()[..]].concat());
-        let listing = node.json(&["workers"]);
-        let worker = &listing["workers"][0];
-        assert_eq!(worker["labels"]["listed"], "yes", "{worker}");
-        assert_eq!(worker["cleared"], cleared);
-        assert_eq!(worker["streams"][0]["blocks"].as_u64().unwrap_or(0), blocks);
+        wait::until_blocking("the worker has its new definition", || {
+            let listing = node.json(&["workers"]);
+            let worker = &listing["workers"][0];
+            assert_eq!(worker["streams"][0]["blocks"], 8, "{worker}");
+            worker["labels"]["listed"] == "yes" && worker["cleared"] == cleared
+        });
     }
 }
 

@@ -31,7 +31,8 @@ use super::Index;
 use super::apply::apply_at_once;
 use super::snapshot::records::StreamRecord;
 use super::workers::report_mode::ReportModeDetector;
-use super::workers::stream::Coverage;
+use super::workers::restoration::Restoration;
+use super::workers::stream::{Coverage, InheritedStore};
 use crate::command::{Change, Command};
 use crate::version::Version;
 
@@ -75,6 +76,8 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
         // The command may or may not have reached an eviction or a clear, which change this.
         stream.has_dropped_blocks |= failed.is_some_and(|failed| failed.version >= Version::THREE);
         stream.has_recovered_blocks = false;
+        stream.restoration = Restoration::default();
+        stream.inherited_store = InheritedStore::None;
         stream.other_tiers = false;
         stream.has_host_tier = false;
         stream.silent_clear = false;
@@ -92,16 +95,19 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
 /// because a missing group would make matches too long.
 fn without_blocks(command: &Command) -> Command {
     let mut command = command.clone();
-    if let Command::Events(events) = &mut command {
-        for batch in &mut events.batches {
-            batch.changes.retain_mut(|change| {
-                let Change::Stored(stored) = change else {
-                    return false;
-                };
-                stored.engine_hashes.clear();
-                true
-            });
-        }
+    let batches = match &mut command {
+        Command::Events(events) => &mut events.batches[..],
+        Command::Snapshot(part) => std::slice::from_mut(&mut part.batch),
+        _ => &mut [],
+    };
+    for batch in batches {
+        batch.changes.retain_mut(|change| {
+            let Change::Stored(stored) = change else {
+                return false;
+            };
+            stored.engine_hashes.clear();
+            true
+        });
     }
     command
 }

@@ -73,7 +73,11 @@ fn hash_stream(index: &Index, stream: &Stream) -> u64 {
     let gap = stream
         .hidden_until_ms
         .map(|until_ms| checksum::hash_record(&(until_ms, stamp.has_hidden_blocks)));
-    checksum::hash_words([state].into_iter().chain(gap).chain(owners))
+    let version_3 = stream.version_3_state();
+    let later = gap
+        .into_iter()
+        .chain(version_3.iter().map(checksum::hash_record));
+    checksum::hash_words([state].into_iter().chain(later).chain(owners))
 }
 
 fn hash_owner(

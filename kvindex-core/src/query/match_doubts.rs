@@ -10,6 +10,7 @@ use crate::engine::{GroupKind, GroupSpec};
 use crate::hash::HashScheme;
 use crate::ids::Tier;
 use crate::index::Index;
+use crate::index::blocks::parts::Parts;
 use crate::index::workers::stream::{Chunk, Owner, Stream};
 use crate::tree::owner_set::OwnerSet;
 
@@ -99,7 +100,8 @@ impl MatchDoubts {
         if own.has_blocks && stream.assumes_full_attention() {
             self.always.insert(Doubt::AssumedFullAttention);
         }
-        if own.has_blocks && causes.hides_states {
+        let hides_windows = causes.has_small_blocks && has_uneven_window(index, stream);
+        if own.has_blocks && (causes.hides_states || hides_windows) {
             self.always.insert(Doubt::HiddenStates);
         }
         if causes.has_unknown_groups {
@@ -170,6 +172,13 @@ impl MatchDoubts {
         }
         doubts
     }
+}
+
+/// Returns true if the events of a window with small blocks have not shown which of them form a unit.
+/// The index then misses the removal of all but a unit's last block.
+fn has_uneven_window(index: &Index, stream: &Stream) -> bool {
+    let parts = |owner: &Owner| index.blocks.owner(owner.number).parts();
+    stream.owners.iter().filter_map(parts).any(Parts::is_uneven)
 }
 
 /// Returns true if the size of a tier's chunks is inferred from its events.

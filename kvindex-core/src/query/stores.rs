@@ -13,8 +13,8 @@
 //! | B | tokens 400 to 900 | nothing | 0 | 900 |
 //! | C | nothing | tokens 0 to 400 | 400 | 900 |
 //!
-//! After A restarts, the index no longer knows that the store holds the system prompt. C still
-//! matches 900 tokens.
+//! A's blocks in the store survive its restart. After A is unregistered, the index no longer knows
+//! that the store holds the system prompt. C still matches 900 tokens.
 //!
 //! Parts of a prompt are joined only for writers whose match length is read directly from the
 //! prefix tree, and never in a query by engine hashes. Any other writer, such as a hybrid model's,

@@ -35,7 +35,7 @@ pub use duplication::CacheDuplication;
 pub use errors::{ApplyError, EvictError, RegisterError};
 pub use eviction::ShardLimit;
 pub use internals::IndexInternals;
-pub use missed_events::{SampleNeed, SampledStream};
+pub use missed_events::{SampleNeed, SampledStream, SnapshotNeed};
 pub use pieces::ExportedPiece;
 pub use prepared::PreparedQuery;
 pub use shard::{Recovery, ShardWriter};

@@ -1,8 +1,10 @@
 //! Stores that announce no removals, and that workers share. The naive model covers plain events;
 //! these are the rest.
 
+use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{
-    BatchSeq, BlockStored, Coverage, Doubt, EventBatch, IndexLimits, KvEvent, KvIndex, Query, Tier,
+    BatchSeq, BlockStored, Command, Coverage, Doubt, EventBatch, IndexLimits, KvEvent, KvIndex,
+    Query, Tier,
 };
 
 use crate::rig::{BLOCK, MODEL, engine_hash, evict, find_checked, spec, stored, stream, tokens};
@@ -82,4 +84,73 @@ fn blocks_without_removals_are_evicted_first_in_whichever_shard_they_are() {
         let stamp = fleet.0.stream(&stream(worker)).unwrap();
         assert_eq!(stamp.coverage, Coverage::Complete);
     }
+}
+
+fn restart(fleet: &StoreFleet, worker: &str) {
+    _ = fleet.0.apply(&Command::NewGeneration {
+        stream: stream(worker),
+        generation: Generation(1),
+        at_ms: 0,
+        registration: Registration::default(),
+    });
+}
+
+/// Returns a fleet whose writer has written `abcd` to the store, and has then restarted.
+fn after_restart() -> StoreFleet {
+    let fleet = StoreFleet::new(&[
+        ("writer", Some("s")),
+        ("reader", Some("s")),
+        ("alone", None),
+    ]);
+    for worker in ["writer", "alone"] {
+        fleet.send(worker, stored(worker, b"abcdef", 0));
+        fleet.send(worker, stored(worker, b"abcd", 0).with_tier(Tier::External));
+        restart(&fleet, worker);
+    }
+    fleet
+}
+
+#[test]
+fn blocks_in_a_named_store_survive_a_restart_and_a_gap_of_their_writer() {
+    let fleet = after_restart();
+    let check = |fleet: &StoreFleet| {
+        for worker in ["writer", "reader"] {
+            assert_eq!(fleet.matched(worker, b"abcdef"), (4, true), "{worker}");
+        }
+        assert_eq!(fleet.matched("alone", b"abcdef"), (0, false));
+    };
+    check(&fleet);
+    fleet.send("writer", stored("writer", b"x", 0));
+    check(&fleet);
+    _ = fleet
+        .0
+        .apply_batch(&stream("writer"), BatchSeq(9), &EventBatch::default());
+    assert_eq!(fleet.matched("writer", b"x"), (0, false));
+    check(&fleet);
+}
+
+#[test]
+fn restarted_writer_with_another_identity_loses_its_blocks_in_the_store() {
+    let other_store = Command::register(spec("writer").with_shared_store(Some("t".into())));
+    let fleet = StoreFleet(
+        KvIndex::restore(&after_restart().0.snapshot(), IndexLimits::default()).unwrap(),
+    );
+    _ = fleet.0.apply(&other_store);
+    assert_eq!(fleet.matched("writer", b"abcd"), (0, false));
+
+    // The node may also learn of the other weights first, and of the restart only by the next batch.
+    let fleet = StoreFleet::new(&[("writer", Some("s"))]);
+    fleet.send(
+        "writer",
+        stored("writer", b"abcd", 0).with_tier(Tier::External),
+    );
+    _ = fleet.0.apply(&other_store);
+    restart(&fleet, "writer");
+    assert_eq!(fleet.matched("writer", b"abcd"), (0, false));
+
+    let fleet = after_restart();
+    let larger = BlockStored::new(vec![engine_hash("writer", b"xy")], tokens(b"xy"), 2 * BLOCK);
+    fleet.send("writer", larger);
+    assert_eq!(fleet.matched("reader", b"abcd"), (0, false));
+    assert_eq!(fleet.matched("writer", b"xy"), (2, false));
 }

@@ -190,7 +190,7 @@ fn unit_that_is_split_between_events_has_all_its_parts() {
 }
 
 #[test]
-fn group_that_lists_an_incomplete_unit_has_no_parts() {
+fn group_that_lists_an_incomplete_unit_has_a_doubt_in_place_of_parts() {
     let mut engine = Engine::with_window(2 * LARGE, 0);
     let first = prompt(2, END);
     let drafter = window_event(&engine, &first, SMALL, [0, OLDEST, END], 2 * LARGE);
@@ -199,7 +199,9 @@ fn group_that_lists_an_incomplete_unit_has_no_parts() {
     let prompt = prompt(1, END);
     engine.serve(&prompt);
     engine.send(vec![removed(&prompt, OLDEST)]);
-    assert_eq!(engine.find(&prompt).matched_blocks, 5);
+    let found = engine.find(&prompt);
+    assert_eq!(found.matched_blocks, 5);
+    assert!(found.doubts.contains(kvindex_core::Doubt::HiddenStates));
 }
 
 /// Returns the tokens that match after the device has evicted the prompt, and the host the chunk

@@ -52,6 +52,15 @@ impl EventType {
     }
 }
 
+/// What an event's `ownership` means, which names a storage backend of the engine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owners {
+    Ignored,
+    /// A backend's blocks in host memory are a tier of their own, named after the backend. Snapshots
+    /// leave them out, so they must not be replaced with the engine's own.
+    AreTiers,
+}
+
 /// All fields that kvindex uses, of all events in all versions.
 #[derive(Default)]
 struct EventFields {
@@ -86,12 +95,15 @@ struct EventFields {
 }
 
 /// Reads one event.
-pub(super) fn read<'a>(reader: &mut MsgpackReader<'a>) -> Result<DecodedEvent<'a>, DecodeError> {
+pub(super) fn read<'a>(
+    reader: &mut MsgpackReader<'a>,
+    owners: Owners,
+) -> Result<DecodedEvent<'a>, DecodeError> {
     if let Some(len) = reader.array("event")? {
         return read_array(reader, len);
     }
     if let Some(len) = reader.map("event")? {
-        return read_map(reader, len);
+        return read_map(reader, len, owners);
     }
     Err(reader.wrong_kind("event", "an array or a map"))
 }
@@ -151,6 +163,7 @@ fn read_array<'a>(
 fn read_map<'a>(
     reader: &mut MsgpackReader<'a>,
     len: usize,
+    owners: Owners,
 ) -> Result<DecodedEvent<'a>, DecodeError> {
     let mut fields = EventFields {
         carries_extra_keys: true,
@@ -158,6 +171,7 @@ fn read_map<'a>(
     };
     let mut tag = None;
     let mut name = "";
+    let mut owner = None;
     for _ in 0..len {
         let Some(key) = reader.text("event key")? else {
             reader.skip("event key")?;
@@ -178,9 +192,14 @@ fn read_map<'a>(
             // Fields of unknown events are not decoded, so that they cannot make the event
             // malformed.
             reader.skip("event")?;
+        } else if key == "ownership" && owners == Owners::AreTiers {
+            owner = optional_text(reader, "ownership")?;
         } else {
             fields.read(key, reader)?;
         }
+    }
+    if owner.is_some() && fields.tier == Tier::Host {
+        fields.tier = Tier::from_medium(owner);
     }
     // An event without a type comes from an unknown schema.
     fields.build(tag.unwrap_or(EventType::Unknown), name)

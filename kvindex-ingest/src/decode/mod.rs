@@ -8,7 +8,8 @@
 //! # Format
 //!
 //! The payload is [MessagePack](https://msgpack.org): the array
-//! `[time, events, data_parallel_rank]`. Each event is a `BlockStored`, `BlockRemoved` or
+//! `[time, events, data_parallel_rank]`, to which an engine with snapshots appends its publisher's
+//! id. Each event is a `BlockStored`, `BlockRemoved` or
 //! `AllBlocksCleared`. Depending on the release, it is an array that begins with that name, or a
 //! map that has it under `type`.
 //!
@@ -22,6 +23,7 @@ mod event;
 mod hashes;
 mod identity;
 mod reader;
+pub(crate) mod snapshot;
 
 #[cfg(test)]
 mod decode_test;
@@ -37,7 +39,7 @@ use kvindex_core::{DpRank, EventBatch};
 pub use error::DecodeError;
 pub(crate) use error::DecodeErrorKind;
 use error::SkipReason;
-use event::DecodedEvent;
+use event::{DecodedEvent, Owners};
 use reader::MsgpackReader;
 
 use super::limits::MAX_PAYLOAD_BYTES;
@@ -148,7 +150,13 @@ pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
     }
     let mut decoded = DecodedBatch::default();
     decoded.batch.engine_time_ms = engine_time_ms(&mut reader)?;
-    read_events(&mut reader, &mut decoded)?;
+    let has_snapshots = snapshot::split_publisher(payload).1.is_some();
+    let owners = if has_snapshots {
+        Owners::AreTiers
+    } else {
+        Owners::Ignored
+    };
+    read_events(&mut reader, owners, &mut decoded)?;
     if fields > 2 {
         decoded.batch.dp_rank = rank(&mut reader)?;
     }
@@ -210,6 +218,7 @@ pub(super) fn parse_rank(payload: &[u8]) -> Option<DpRank> {
 
 fn read_events(
     reader: &mut MsgpackReader<'_>,
+    owners: Owners,
     decoded: &mut DecodedBatch,
 ) -> Result<(), DecodeError> {
     let Some(count) = reader.array("events")? else {
@@ -217,7 +226,7 @@ fn read_events(
     };
     for _ in 0..count {
         let start = *reader;
-        match event::read(reader) {
+        match event::read(reader, owners) {
             Ok(DecodedEvent {
                 event: Some(event),
                 tokens_known,

@@ -18,7 +18,7 @@ use tokio::sync::RwLock;
 
 use crate::error::{IngestError, catch_panic};
 use crate::sequencer::Resume;
-use crate::sink::{CommandSink, Rejected};
+use crate::sink::{CommandSink, Rejected, is_near_cap, wants_snapshot_under_cap};
 use crate::subscription::Subscription;
 
 /// Interval between checks of the index's memory. Events applied between two checks can push the
@@ -80,8 +80,10 @@ impl CappedIndex {
     fn keep_cap(&self, throttle: &LogThrottle) {
         let bytes = self.index.bytes();
         let max_bytes = self.max_bytes;
+        // Streams must see the full index before they see its evictions.
+        self.measured_bytes
+            .store(bytes.min(max_bytes), Ordering::Relaxed);
         if bytes <= max_bytes {
-            self.measured_bytes.store(bytes, Ordering::Relaxed);
             return;
         }
         let _alone = self.gate.blocking_write();
@@ -139,6 +141,11 @@ impl CommandSink for CappedIndex {
 
     fn index(&self) -> Option<&KvIndex> {
         Some(&self.index)
+    }
+
+    fn wants_snapshot(&self, stream: &StreamId) -> bool {
+        let is_near = || is_near_cap(self.measured_bytes(), self.max_bytes);
+        wants_snapshot_under_cap(&self.index, stream, is_near)
     }
 }
 

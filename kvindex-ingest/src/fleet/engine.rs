@@ -37,6 +37,8 @@ pub struct Engine {
     ranks: u32,
     /// The ranks with explicit sockets, instead of ones derived from rank 0.
     placed_ranks: BTreeMap<DpRank, Sockets>,
+    /// The snapshot endpoint of rank 0.
+    snapshots: Option<String>,
     /// The hash algorithm and the seed, as the user wrote them.
     hash_profile: Option<(String, Option<String>)>,
 }
@@ -94,6 +96,7 @@ impl Engine {
             },
             ranks: 1,
             placed_ranks: BTreeMap::new(),
+            snapshots: None,
             hash_profile: None,
         }
     }
@@ -107,6 +110,16 @@ impl Engine {
     /// restarts.
     pub fn with_replay(mut self, endpoint: impl Into<String>) -> Self {
         self.first_rank.replay = Some(endpoint.into());
+        self
+    }
+
+    /// Sets the engine's snapshot socket, the `snapshot_endpoint` of SGLang 1.0.2 and later.
+    ///
+    /// If a replay cannot return all missed batches, the index then fetches a list of the engine's
+    /// blocks, and its matches are exact again. Rank `n` uses this port plus `n`, on the host of its
+    /// own endpoint if it was [placed](Self::with_rank_at).
+    pub fn with_snapshots(mut self, endpoint: impl Into<String>) -> Self {
+        self.snapshots = Some(endpoint.into());
         self
     }
 
@@ -169,6 +182,7 @@ impl Engine {
         let mut subscriptions = Vec::new();
         let mut endpoint_keys = BTreeSet::new();
         let mut replay_keys = BTreeSet::new();
+        let mut snapshot_keys = BTreeSet::new();
         for rank in (0..self.ranks).map(DpRank) {
             let (events, replay) = self.rank_endpoints(rank).map_err(invalid)?;
             endpoint_keys.insert(events.dedup_key());
@@ -177,16 +191,22 @@ impl Engine {
                 replay_keys.insert(replay.dedup_key());
                 subscription = subscription.with_replay(replay.to_string());
             }
+            if let Some(snapshots) = self.snapshot_endpoint(rank, &events).map_err(invalid)? {
+                snapshot_keys.insert(snapshots.dedup_key());
+                subscription = subscription.with_snapshots(snapshots.to_string());
+            }
             subscription.hash_profile = hash_profile;
             subscriptions.push(subscription);
         }
-        if let Some(shared) = endpoint_keys.intersection(&replay_keys).next() {
-            return Err(invalid(format!(
-                "{shared} is both an endpoint and a replay endpoint; each rank uses the next port, so the two \
-                 must be at least as far apart as there are ranks"
-            )));
+        for (kind, mut keys) in [("replay", replay_keys), ("snapshot", snapshot_keys)] {
+            if let Some(shared) = endpoint_keys.intersection(&keys).next() {
+                return Err(invalid(format!(
+                    "{shared} is both an endpoint and a {kind} endpoint; each rank uses the next port, so the two \
+                     must be at least as far apart as there are ranks"
+                )));
+            }
+            endpoint_keys.append(&mut keys);
         }
-        endpoint_keys.append(&mut replay_keys);
         Ok(CheckedEngine {
             worker,
             subscriptions,
@@ -217,6 +237,27 @@ impl Engine {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Returns the snapshot endpoint of a rank that publishes at `events`.
+    fn snapshot_endpoint(
+        &self,
+        rank: DpRank,
+        events: &Endpoint,
+    ) -> Result<Option<Endpoint>, String> {
+        let Some(text) = &self.snapshots else {
+            return Ok(None);
+        };
+        let endpoint = Endpoint::parse_replay(text).and_then(|first| first.for_rank(rank.0));
+        let mut endpoint = endpoint.map_err(|problem| format!("snapshot endpoint: {problem}"))?;
+        if self.placed_ranks.contains_key(&rank)
+            && !events.binds()
+            && let Endpoint::Tcp { host, .. } = &mut endpoint
+            && let Endpoint::Tcp { host: own, .. } = events
+        {
+            host.clone_from(own);
+        }
+        Ok(Some(endpoint))
     }
 
     /// Returns the endpoint and the replay endpoint of a rank.

@@ -334,7 +334,9 @@ impl FleetIndex {
         let mut unready = Vec::new();
         waiting.retain(|subscription| {
             let status = self.members.ingest.status(&subscription.stream);
-            let found = status.and_then(|status| UnreadyStream::from_status(subscription, &status));
+            let found = status.and_then(|status| {
+                UnreadyStream::from_status(subscription, &status, &self.members.capped.index)
+            });
             let is_unready = found.is_some();
             unready.extend(found);
             is_unready

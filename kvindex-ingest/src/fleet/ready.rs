@@ -4,7 +4,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use kvindex_core::StreamId;
+use kvindex_core::internal::SnapshotNeed;
+use kvindex_core::{KvIndex, StreamId};
 
 use crate::sequencer::SyncPhase;
 use crate::status::StreamStatus;
@@ -33,8 +34,8 @@ pub struct UnreadyStream {
     pub stream: StreamId,
     /// What the stream waits for.
     pub cause: UnreadyCause,
-    /// The affected socket: the replay socket if the cause concerns a replay, otherwise the event
-    /// socket.
+    /// The affected socket: that of replays or snapshots if the cause concerns one, otherwise the
+    /// event socket.
     pub endpoint: String,
 }
 
@@ -53,11 +54,17 @@ pub enum UnreadyCause {
     Replaying,
     /// The stream's task has panicked, or its runtime is blocked or shut down.
     Halted,
+    /// Earlier batches are missing, and the engine has not sent a snapshot yet.
+    AwaitingSnapshot,
 }
 
 impl UnreadyStream {
     /// Returns why a stream is not ready; `None` if it is.
-    pub(super) fn from_status(subscription: &Subscription, status: &StreamStatus) -> Option<Self> {
+    pub(super) fn from_status(
+        subscription: &Subscription,
+        status: &StreamStatus,
+        index: &KvIndex,
+    ) -> Option<Self> {
         let mut endpoint = &subscription.endpoint;
         let cause = if status.halted {
             UnreadyCause::Halted
@@ -65,6 +72,11 @@ impl UnreadyStream {
             UnreadyCause::EngineHasNotConnected
         } else if !status.connected {
             UnreadyCause::NotConnected
+        } else if let Some(snapshots) = &subscription.snapshot_endpoint
+            && awaits_snapshot(subscription, status, index)
+        {
+            endpoint = snapshots;
+            UnreadyCause::AwaitingSnapshot
         } else {
             // Without a replay socket, there is nothing more to wait for.
             endpoint = subscription.replay_endpoint.as_ref()?;
@@ -84,6 +96,13 @@ impl UnreadyStream {
     }
 }
 
+/// Returns true if a stream has missed events, or only its snapshot socket can tell whether it has.
+fn awaits_snapshot(subscription: &Subscription, status: &StreamStatus, index: &KvIndex) -> bool {
+    let need = index.internal().snapshot_need(&subscription.stream);
+    need == Some(SnapshotNeed::MissedEvents)
+        || subscription.replay_endpoint.is_none() && status.phase != SyncPhase::CaughtUp
+}
+
 impl fmt::Display for UnreadyCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -97,6 +116,7 @@ impl fmt::Display for UnreadyCause {
             Self::ReplayUnanswered => "the replay socket has not answered: check the engine's replay_endpoint",
             Self::Replaying => "the replay is still running: wait longer",
             Self::Halted => "the stream's task does not run: check that its tokio runtime is not blocked",
+            Self::AwaitingSnapshot => "no snapshot has come: wait longer, or check the engine's snapshot_endpoint",
         })
     }
 }

@@ -8,8 +8,10 @@ use kvindex_core::ids::Generation;
 pub(crate) struct Arrival<B> {
     /// Sequence number on the wire.
     pub(crate) seq: u64,
-    /// XXH3-64 of the payload.
+    /// XXH3-64 of the publisher's id, or else of the payload.
     pub(crate) digest: u64,
+    /// Whether the batch has its publisher's id.
+    pub(crate) names_publisher: bool,
     /// Length of the payload in bytes, counted against the memory limit for buffered events.
     pub(crate) bytes: usize,
     /// The batch's content.
@@ -46,7 +48,7 @@ pub struct Resume {
     /// next batch has a higher number than a restarted engine can have reached since, the missing
     /// batches are a gap and not a restart.
     pub applied_at_ms: u64,
-    /// XXH3-64 of that batch's payload, if known. Only this digest proves that the engine has not
+    /// The [digest](kvindex_core::command::StreamEvents::payload_digest) of that batch, if known. Only this digest proves that the engine has not
     /// restarted.
     pub payload_digest: Option<u64>,
 }
@@ -109,6 +111,14 @@ pub(crate) enum Input<B> {
     /// The subscription receives another engine's events from now on. The batches applied so far
     /// are not from that engine.
     Replaced,
+    /// The engine has reported the digest of its publisher's id, and its last batch.
+    Cursor { publisher: u64, last: Option<u64> },
+    /// A snapshot of the engine was requested. This ends a running replay.
+    SnapshotRequested,
+    /// A chunk of that snapshot. Its number is the snapshot's cursor.
+    SnapshotChunk { chunk: Arrival<B>, is_last: bool },
+    /// The rest of that snapshot will not come.
+    SnapshotFailed,
     /// Time passed.
     Tick,
 }
@@ -143,6 +153,13 @@ pub(crate) enum Action<B> {
     RequestReplay {
         /// First number to request.
         from: BatchSeq,
+    },
+    /// Apply this chunk of a snapshot. The stream's position is the chunk's number.
+    Restore {
+        /// The stream's generation.
+        generation: Generation,
+        chunk: Arrival<B>,
+        is_last: bool,
     },
     /// A duplicate batch was ignored.
     Duplicate,

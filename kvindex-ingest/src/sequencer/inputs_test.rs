@@ -15,6 +15,7 @@ pub(crate) fn batch(run: u64, seq: u64) -> Content {
 
 pub(crate) fn arrival(content: Content) -> Arrival<Content> {
     Arrival {
+        names_publisher: false,
         seq: content.seq,
         digest: content.run << 32 | content.seq,
         bytes: 1,

@@ -23,6 +23,8 @@
 //! nothing: a restarted engine may have sent that many batches unnoticed. The generation counts as
 //! unchanged only if too little time has passed for a restarted engine to reach that number.
 //!
+//! None of this guessing is needed for an engine with snapshots; see `snapshots`.
+//!
 //! # A reconnect without a replay socket
 //!
 //! Without a reply, only the next batch can decide:
@@ -80,7 +82,8 @@
 //!   Resumed               the start, if the index has blocks; see `resume`    Verified
 //! ```
 //!
-//! **`ReplayState`** records whether a replay is running. Live batches are held back meanwhile.
+//! **`ReplayState`** records whether a replay or a snapshot is being fetched. Live batches are held
+//! back meanwhile.
 //!
 //! For example, batches 0 to 5 are applied, the connection breaks and returns, and the engine has
 //! published batch 6:
@@ -105,6 +108,7 @@ mod digests;
 mod holdback;
 mod replaying;
 mod resume;
+mod snapshots;
 mod verification;
 
 #[cfg(test)]
@@ -164,6 +168,10 @@ pub(crate) struct Sequencer<B> {
     now_ms: u64,
     /// Highest sequence number known to exist in this generation.
     newest: Option<u64>,
+    /// The engine's last batch according to its latest cursor.
+    announced: Option<u64>,
+    /// Whether the engine's latest message had its publisher's id.
+    knows_publisher: bool,
     behind_since_ms: Option<u64>,
     last_activity_ms: u64,
     idle_backoff: u64,
@@ -177,13 +185,15 @@ enum ReplayState {
     /// are read and held back.
     Deferred,
     Running(Replay),
+    /// A snapshot of the engine is being fetched in place of a replay.
+    Snapshot,
 }
 
 impl ReplayState {
     fn running(self) -> Option<Replay> {
         match self {
             Self::Running(replay) => Some(replay),
-            Self::NotRequested | Self::Deferred => None,
+            Self::NotRequested | Self::Deferred | Self::Snapshot => None,
         }
     }
 
@@ -261,6 +271,8 @@ impl<B> Sequencer<B> {
             alive_ms: 0,
             now_ms: 0,
             newest: None,
+            announced: None,
+            knows_publisher: false,
             behind_since_ms: None,
             last_activity_ms: 0,
             idle_backoff: 1,
@@ -296,6 +308,17 @@ impl<B> Sequencer<B> {
                 self.touch(now_ms);
                 self.replace(out);
             }
+            Input::Cursor { publisher, last } => {
+                self.touch(now_ms);
+                self.handle_cursor(publisher, last, out);
+            }
+            Input::SnapshotRequested => self.replay = ReplayState::Snapshot,
+            Input::SnapshotChunk { chunk, is_last } => {
+                self.touch(now_ms);
+                self.handle_chunk(chunk, is_last, out);
+            }
+            Input::SnapshotFailed => self.end_snapshot(out),
+            Input::Tick if self.awaits_snapshot() => {}
             Input::Tick => self.tick(now_ms, out),
         }
         self.update_lag(now_ms);
@@ -305,6 +328,7 @@ impl<B> Sequencer<B> {
     #[must_use]
     pub(crate) fn phase(&self) -> SyncPhase {
         let replaying = self.verification.must_repeat_replay()
+            || self.awaits_snapshot()
             || self
                 .replay
                 .running()
@@ -363,6 +387,7 @@ impl<B> Sequencer<B> {
         if is_first && !self.continues_held(&arrival) {
             self.held.clear();
         }
+        self.check_publisher(&arrival, out);
         self.accept(arrival, out);
         if !self.silent_since_disconnect {
             self.alive_ms = self.now_ms;
@@ -394,7 +419,7 @@ impl<B> Sequencer<B> {
                 replay.next_before += 1;
                 self.process_live(arrival, out);
             }
-            ReplayState::Running(_) => {
+            ReplayState::Running(_) | ReplayState::Snapshot => {
                 self.newest = self.newest.max(Some(arrival.seq));
                 self.hold(arrival);
             }
@@ -454,7 +479,7 @@ impl<B> Sequencer<B> {
 
     /// Handles a live batch whose number was already applied or declared lost.
     fn process_old_number(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
-        match self.applied.get(arrival.seq) {
+        match self.applied_digest(&arrival) {
             Some(digest) if digest == arrival.digest => {
                 self.silent_since_disconnect = false;
                 out.push(Action::Duplicate);
@@ -464,6 +489,16 @@ impl<B> Sequencer<B> {
             // drop it if the next replay verifies the generation.
             None if self.replay_is_ahead => self.fetch_before(arrival, out),
             _ => self.live_after_restart(arrival, out),
+        }
+    }
+
+    /// Returns the digest of the applied batch with the number of `arrival`, if it is known.
+    fn applied_digest(&self, arrival: &Arrival<B>) -> Option<u64> {
+        if arrival.names_publisher {
+            // All batches of a publisher have the same digest.
+            self.applied.last().map(|(_, digest)| digest)
+        } else {
+            self.applied.get(arrival.seq)
         }
     }
 
@@ -477,7 +512,7 @@ impl<B> Sequencer<B> {
     /// now.
     fn may_have_restarted_since(&self, alive_ms: i64, seq: u64) -> bool {
         let silence_ms = self.now_ms.cast_signed().saturating_sub(alive_ms).max(0);
-        seq <= silence_ms.cast_unsigned() / MIN_STEP_MS
+        !self.knows_publisher && seq <= silence_ms.cast_unsigned() / MIN_STEP_MS
     }
 
     fn live_after_restart(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
@@ -503,6 +538,7 @@ impl<B> Sequencer<B> {
         self.applied = Digests::default();
         self.replay_is_ahead = false;
         self.newest = None;
+        self.announced = None;
         out.push(Action::NewGeneration(self.generation));
     }
 
@@ -577,6 +613,7 @@ impl<B> Sequencer<B> {
     /// Switches to another engine. The held-back batches belong to the previous one.
     fn replace(&mut self, out: &mut Vec<Action<B>>) {
         self.held.clear();
+        self.end_snapshot(out);
         if self.applied.last().is_some() {
             self.new_generation(out);
         }

@@ -61,11 +61,15 @@ impl<B> Sequencer<B> {
         }
         self.has_received = true;
         self.new_generation_if_needed(out);
+        let has_restarted = self.check_publisher(&arrival, out);
         self.newest = self.newest.max(Some(arrival.seq));
+        if has_restarted {
+            return;
+        }
         if !replay.verified {
             self.verify(replay, arrival, out);
         } else if arrival.seq < self.next {
-            match self.applied.get(arrival.seq) == Some(arrival.digest) {
+            match self.applied_digest(&arrival) == Some(arrival.digest) {
                 true => out.push(Action::Duplicate),
                 false => self.handle_restart(Some(arrival.seq), out),
             }
@@ -88,7 +92,9 @@ impl<B> Sequencer<B> {
             }
             return;
         }
-        if arrival.seq == self.next
+        if arrival.names_publisher {
+            self.mark_verified_by_replay();
+        } else if arrival.seq == self.next
             || self.verification.awaits_comparison()
             || self.silent_since_disconnect
         {
@@ -129,7 +135,7 @@ impl<B> Sequencer<B> {
     fn drop_held_duplicates(&mut self, out: &mut Vec<Action<B>>) {
         while let Some(held) = self.held.front()
             && held.seq < self.next
-            && self.applied.get(held.seq) == Some(held.digest)
+            && self.applied_digest(held) == Some(held.digest)
         {
             self.held.pop();
             out.push(Action::Duplicate);

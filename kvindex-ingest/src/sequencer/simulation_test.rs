@@ -148,6 +148,7 @@ impl World {
                         .collect(),
                 );
             }
+            Action::Restore { .. } => panic!("no snapshot was requested"),
             Action::Duplicate => {}
         }
     }

@@ -134,6 +134,7 @@ fn show(action: &Action<Content>) -> String {
         Action::NewGeneration(generation) => format!("gen{generation}"),
         Action::Gap { first, last, .. } => format!("gap{first}-{last}"),
         Action::RequestReplay { from } => format!("ask{from}"),
+        Action::Restore { .. } => panic!("no snapshot was requested"),
         Action::Duplicate => "dup".into(),
     }
 }

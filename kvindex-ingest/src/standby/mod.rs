@@ -357,7 +357,7 @@ impl<B: Clone> StreamBuffer<B> {
     pub(crate) fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
         if let Some(sequencer) = &mut self.sequencer {
             self.clock_ms = self.clock_ms.max(now_ms);
-            if matches!(input, Input::ReplayEnd) {
+            if matches!(input, Input::ReplayEnd | Input::SnapshotChunk { .. }) {
                 self.backlog.forget_missing();
             }
             sequencer.set_origin(match self.overlap {
@@ -463,6 +463,40 @@ impl<B: Clone> StreamBuffer<B> {
             self.not_applied = None; // the engine does not have the missing batches either
             self.backlog.forget_missing();
         }
+    }
+
+    /// Handles the engine's cursor on standby. If the index is at that batch of that publisher, or
+    /// past it, the engine has not restarted and no earlier batch is missing.
+    pub(super) fn compare_cursor(&mut self, applied: Option<Resume>, publisher: u64, last: u64) {
+        self.trim(applied);
+        let position = applied.and_then(|applied| applied.last());
+        if let Some((seq, digest)) = position
+            && digest == publisher
+            && seq >= last
+        {
+            self.probe.set_confirmed(seq, digest);
+            self.not_applied = None;
+        }
+    }
+
+    /// Returns true if the engine's cursor would help to verify the stream.
+    pub(super) fn needs_cursor(&self) -> bool {
+        match &self.sequencer {
+            Some(sequencer) => sequencer.needs_cursor(),
+            None => self.needs_probe(),
+        }
+    }
+
+    /// Returns true if the subscription is connected.
+    pub(super) fn is_connected(&self) -> bool {
+        self.connected
+    }
+
+    /// Returns true if the stream is led, and its sequencer waits for the chunks of a snapshot.
+    pub(super) fn awaits_snapshot(&self) -> bool {
+        self.sequencer
+            .as_ref()
+            .is_some_and(Sequencer::awaits_snapshot)
     }
 
     /// Updates the lag on standby: batches received more than `grace_ms` ago should have been

@@ -1,6 +1,6 @@
 //! Verifies that a silent engine has not restarted since the index's last batch, while this node is
 //! on standby (it only buffers the stream's events). There are two proofs. Either the engine
-//! returns that batch from its replay socket (a *liveness probe*), or the replicated log delivers
+//! returns that batch from its replay socket (a *liveness probe*) or names it as its cursor, or the replicated log delivers
 //! new events that the leader has just received, while this node is connected to the engine.
 
 use kvindex_core::BatchSeq;
@@ -57,6 +57,12 @@ impl LivenessProbe {
     /// events until now.
     pub(super) fn set_verified(&mut self) {
         self.verified = true;
+    }
+
+    /// Marks the engine as verified, because its cursor has confirmed the index's last batch.
+    pub(super) fn set_confirmed(&mut self, seq: u64, digest: u64) {
+        self.verified = true;
+        self.replayed = Some((seq, digest));
     }
 
     /// Discards all evidence, because the engine may have restarted before the new connection.
@@ -126,7 +132,7 @@ impl LivenessProbe {
         };
         let has_all = outcome == ReplayOutcome::Complete && self.reply_matches;
         self.verified |= has_all;
-        self.replayed = has_all.then_some(requested);
+        self.replayed = has_all.then_some(requested).or(self.replayed);
         self.failures = (self.failures + 1).min(MAX_BACKOFF);
         self.next_probe_ms = now_ms.saturating_add(idle_poll_ms.saturating_mul(self.failures));
         has_all

@@ -191,6 +191,7 @@ impl ClusterWorld {
     fn apply(&mut self, leader: usize, action: &Action<Content>) {
         let next = self.index.next();
         match *action {
+            Action::Restore { .. } => panic!("no snapshot was requested"),
             Action::Apply {
                 generation,
                 seq,

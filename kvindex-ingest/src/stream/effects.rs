@@ -157,6 +157,7 @@ impl StreamTask {
             .gap_batches
             .add((last.0 - first.0).saturating_add(1));
         self.status.count_gap();
+        self.snapshots.check_soon();
         // If batch 0 is lost, ignore the configured gap policy: no blocks were stored since the
         // engine's start, so there are none to keep.
         let policy = if first == BatchSeq(0) {

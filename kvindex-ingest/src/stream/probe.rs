@@ -38,10 +38,14 @@ impl StreamTask {
     pub(super) fn read_probe_reply(&mut self) {
         for _ in 0..MESSAGES_PER_ROUND {
             let outcome = match self.next_replayed() {
-                Some(ReplayMessage::Batch(seq, payload))
-                    if self.buffer.probe_reply(seq, xxh3_64(&payload)) =>
-                {
-                    continue;
+                Some(ReplayMessage::Batch(seq, payload)) => {
+                    let digest = self
+                        .publisher(&payload)
+                        .unwrap_or_else(|| xxh3_64(&payload));
+                    if self.buffer.probe_reply(seq, digest) {
+                        continue;
+                    }
+                    ReplayOutcome::Incomplete
                 }
                 Some(ReplayMessage::End) => ReplayOutcome::Complete,
                 Some(_) => ReplayOutcome::Incomplete,

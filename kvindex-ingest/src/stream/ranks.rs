@@ -6,6 +6,7 @@ use kvindex_core::DpRank;
 
 use super::StreamTask;
 use crate::decode::parse_rank;
+use crate::decode::snapshot::split_publisher;
 use crate::warnings::Warning;
 
 /// The rank that a stream follows: the first one received, until the stream's own rank is received.
@@ -66,9 +67,10 @@ impl RankFilter {
     /// Returns the rank that a batch comes from. A payload without a rank, or one that cannot be
     /// read, counts as the followed rank's.
     pub(super) fn origin(&mut self, payload: &[u8]) -> SourceRank {
-        // Fast path that avoids scanning the events: the rank is the last field, so a rank below
-        // 256 is the last byte. The marker 0xcd starts a two-byte rank.
-        if let (Some(DpRank(followed)), [.., marker, _, last]) = (self.followed, payload)
+        // Fast path that avoids scanning the events: only the publisher's id may follow the rank, so
+        // a rank below 256 is the last byte before it. The marker 0xcd starts a two-byte rank.
+        let (before_id, _) = split_publisher(payload);
+        if let (Some(DpRank(followed)), [.., marker, _, last]) = (self.followed, before_id)
             && followed == u32::from(*last)
             && *marker != 0xcd
         {
@@ -89,6 +91,11 @@ impl RankFilter {
                 }
             }
         }
+    }
+
+    /// Returns true if a payload names a rank that the stream does not follow.
+    pub(super) fn is_foreign(&self, payload: &[u8]) -> bool {
+        parse_rank(payload).is_some_and(|named| named != self.followed.unwrap_or(self.own))
     }
 
     /// Returns the rank that is followed instead of the stream's own.

@@ -34,8 +34,10 @@ impl StreamTask {
     /// once the subscription is drained, because messages waiting in the subscription were sent
     /// earlier and may predate an engine restart.
     pub(super) fn sequence(&mut self, inbox: Inbox) {
+        self.ask_for_cursor_if_due();
         self.run_actions();
         self.feed_backlog();
+        self.talk_to_snapshot_socket(inbox);
         if inbox == Inbox::Drained && self.replay.is_some() && !self.has_unsequenced() {
             if self.buffer.is_led() {
                 self.feed_replay();
@@ -63,7 +65,7 @@ impl StreamTask {
         !self.pending_actions.is_empty() || self.buffer.has_next()
     }
 
-    fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.batcher.is_full(self.budget.max_proposal_bytes())
     }
 
@@ -89,7 +91,8 @@ impl StreamTask {
             match self.next_replayed() {
                 Some(ReplayMessage::Batch(seq, payload)) => {
                     self.replayed_seq = Some(BatchSeq(seq));
-                    if self.step(Input::Replayed(self.arrival(seq, payload)), self.now_ms) {
+                    let arrival = self.arrival(seq, payload);
+                    if self.step(Input::Replayed(arrival), self.now_ms) {
                         return; // a new request replaces this replay
                     }
                 }
@@ -174,12 +177,12 @@ impl StreamTask {
     /// Passes one input to the sequencer, as of `at_ms`, and executes the resulting actions until
     /// the batcher is full. Returns true if a new replay was requested, or if a pending action may
     /// request one.
-    fn step(&mut self, input: Input<Payload>, at_ms: u64) -> bool {
+    pub(super) fn step(&mut self, input: Input<Payload>, at_ms: u64) -> bool {
         self.queue_actions(input, at_ms);
         self.run_actions() || !self.pending_actions.is_empty()
     }
 
-    fn queue_actions(&mut self, input: Input<Payload>, at_ms: u64) {
+    pub(super) fn queue_actions(&mut self, input: Input<Payload>, at_ms: u64) {
         let mut actions = Vec::new();
         self.buffer.step(input, at_ms, &mut actions);
         self.pending_actions.extend(actions);
@@ -215,6 +218,14 @@ impl StreamTask {
                 } => {
                     self.status.mark_catching_up();
                     self.gap(generation, first..=last);
+                }
+                Action::Restore {
+                    generation,
+                    chunk,
+                    is_last,
+                } => {
+                    self.status.mark_catching_up();
+                    self.add_chunk(generation, &chunk, is_last);
                 }
                 Action::Duplicate => self.shared.counters.duplicates.add(1),
                 Action::RequestReplay { from } => {

@@ -28,7 +28,7 @@
 //! | node: a batch has waited as long in the log, or on another node | `Suspect` |
 //! | *behind*: the phase is `CatchingUp` or was so for the match, or a batch has waited for more than a second | `Partial`, until it is applied |
 //! | the index has refused blocks, or most blocks on the device have no position | `Partial` |
-//! | *incomplete*: coverage is `Incomplete` | `Partial`, usually until the engine restarts |
+//! | *incomplete*: coverage is `Incomplete` | `Partial`, until the engine sends a snapshot or restarts |
 //! | otherwise | `Live` |
 //!
 //! # On a follower
@@ -43,7 +43,8 @@
 //!
 //! 1. The engine has published on this connection.
 //! 2. The engine has replayed the index's last batch, with the same number and digest, and nothing
-//!    after it. A follower asks for this at once, and applies nothing from the reply.
+//!    after it. Or its cursor names that batch. A follower asks for both at once, and applies
+//!    nothing from the replies.
 //! 3. The log has delivered a batch after the node had been connected, caught up and not cut off
 //!    for 8 s. This proof is wrong in one case: an engine without a replay socket restarts while
 //!    its batches are held back across a change of leaders.
@@ -159,6 +160,9 @@ pub struct NodeConditions {
     pub lacks_pushed_batch: bool,
     /// Where batches of the stream have waited for too long, if anywhere.
     pub delay: Option<ClusterDelay>,
+    /// The engine reports hits from a tier that sends no events. The match is still right for the
+    /// device, so only [`Trust::shows_evictions`] changes.
+    pub has_unseen_tier: bool,
 }
 
 /// Returns the trust of a stream whose state in the index is `stamp`. O(1), without allocation.
@@ -173,7 +177,7 @@ pub fn evaluate_trust(stamp: &StreamStamp, source: &EventSource, node: NodeCondi
         generation: stamp.generation,
         applied: stamp.applied,
         lag: status.behind.unwrap_or_default(),
-        shows_evictions: shows_evictions(stamp, state, reason),
+        shows_evictions: !node.has_unseen_tier && shows_evictions(stamp, state, reason),
     }
 }
 

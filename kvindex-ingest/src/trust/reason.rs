@@ -48,7 +48,8 @@ pub enum TrustReason {
     Behind,
     /// Partial: batches are lost, or blocks were evicted to keep the memory cap.
     ///
-    /// It lasts until the engine restarts or clears its cache. After lost batches, only a clear of
+    /// It lasts until the engine sends a [snapshot](crate::Engine::with_snapshots), restarts or clears
+    /// its cache. After lost batches, only a clear of
     /// [all tiers](kvindex_core::engine::ClearPolicy) counts. The usual causes are:
     ///
     /// - The memory cap is too small. Raise
@@ -132,11 +133,11 @@ impl TrustReason {
             Self::Behind => "some batches are not applied yet",
             Self::Incomplete => {
                 "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing until the \
-                 engine restarts"
+                 engine restarts or sends a snapshot"
             }
             Self::IncompleteAndHashesDiffer => {
                 "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing until the \
-                 engine restarts; and the engine's hashes do not match its hash_profile: queries \
+                 engine restarts or sends a snapshot; and the engine's hashes do not match its hash_profile: queries \
                  by hashes computed with it find nothing"
             }
             Self::RefusedBlocks => {

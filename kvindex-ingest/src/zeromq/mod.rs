@@ -7,8 +7,10 @@ mod name_check;
 mod peers;
 mod readiness;
 mod replay;
+mod request;
 mod resolver;
 mod sequence_frame;
+mod snapshot;
 mod watchdog;
 
 use std::io;
@@ -28,7 +30,7 @@ use crate::subscription::Subscription;
 use contexts::ContextPool;
 use link::ZeroMqLink;
 use readiness::AsyncSocket;
-use replay::open_dealer;
+use request::open_dealer;
 use watchdog::Watchdog;
 
 /// The production environment: real sockets, a tokio runtime and the system clock.
@@ -62,17 +64,24 @@ impl Environment for ZeroMq {
             .lock()
             .acquire()
             .map_err(IngestError::System)?;
-        if let Some(replay) = &source.replay_endpoint
-            && check_endpoint("replay_endpoint", replay, Endpoint::parse_replay)?
-                .dns_address()
-                .is_none()
-        {
-            // Open a socket once to validate the endpoint. Host names are skipped, because libzmq
-            // would resolve them.
-            let opened = catch_panic(|| open_dealer(&context, &source.stream, replay).map(drop));
-            opened
-                .map_err(IngestError::System)?
-                .map_err(|error| bad_endpoint("replay_endpoint", replay, error))?;
+        let requested = [
+            ("replay_endpoint", &source.replay_endpoint),
+            ("snapshot_endpoint", &source.snapshot_endpoint),
+        ];
+        for (field, endpoint) in requested {
+            if let Some(endpoint) = endpoint
+                && check_endpoint(field, endpoint, Endpoint::parse_replay)?
+                    .dns_address()
+                    .is_none()
+            {
+                // Open a socket once to validate the endpoint. Host names are skipped, because
+                // libzmq would resolve them.
+                let label = format!("{field} of {}", source.stream);
+                let opened = catch_panic(|| open_dealer(&context, label, 1, endpoint).map(drop));
+                opened
+                    .map_err(IngestError::System)?
+                    .map_err(|error| bad_endpoint(field, endpoint, error))?;
+            }
         }
         let socket = catch_panic(|| link::open_subscriber(&context, source, &endpoint));
         let socket = socket.map_err(IngestError::System)?.map_err(socket_error)?;

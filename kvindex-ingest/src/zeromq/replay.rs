@@ -1,33 +1,27 @@
-//! One replay: requests an engine's buffered batches from its ROUTER socket, starting at a sequence
-//! number. Each request uses a new DEALER socket, so that late replies to an earlier request cannot
-//! be mistaken for its own. (REQ does not work: in libzmq it accepts a single reply.)
+//! The messages of a replay, in which an engine resends its buffered batches from a sequence number on.
 
-use std::io;
 use std::sync::Arc;
 
 use kvindex_core::{BatchSeq, StreamId};
 
-use super::readiness::AsyncSocket;
+use super::request::Message;
 use super::sequence_frame;
-use super::watchdog::{MeteredContext, MeteredSocket};
-use crate::limits::MAX_FRAME_BYTES;
+use super::watchdog::MeteredSocket;
 use crate::link::ReplayMessage;
 
 /// Sequence number of the end marker.
 const END_SEQ: u64 = u64::MAX;
+/// Capacity of a replay's receive queue in messages, the same as the engine's send queue. Batches
+/// that the engine drops because both are full are requested again.
+const QUEUED_BATCHES: i32 = 1000;
 
-/// Requests all batches from `from` on. Returns the socket on which they arrive.
-pub(super) fn request(
-    context: &MeteredContext,
-    stream: &StreamId,
-    endpoint: &str,
-    from: BatchSeq,
-) -> io::Result<AsyncSocket> {
-    let socket = open_dealer(context, stream, endpoint)?;
-    socket
-        .lock()
-        .send_multipart([&b""[..], &from.0.to_be_bytes()], zmq::DONTWAIT)?;
-    AsyncSocket::new(socket)
+/// Returns the request for all batches from `from` on.
+pub(super) fn message(stream: &StreamId, from: BatchSeq) -> Message {
+    Message {
+        label: format!("replay of {stream}"),
+        frame: from.0.to_be_bytes().into(),
+        queued_replies: QUEUED_BATCHES,
+    }
 }
 
 /// Returns the next message without blocking.
@@ -50,24 +44,4 @@ pub(super) fn next_message(socket: &MeteredSocket) -> zmq::Result<ReplayMessage>
         Some(END_SEQ) | None => ReplayMessage::Invalid,
         Some(seq) => ReplayMessage::Batch(seq, Arc::from(&**payload)),
     })
-}
-
-/// Capacity of a replay's receive queue in messages, the same as the engine's send queue. Batches
-/// that the engine drops because both are full are requested again.
-const RECEIVE_HIGH_WATER_MARK: i32 = 1000;
-
-/// Opens a DEALER socket connected to `endpoint`.
-pub(super) fn open_dealer(
-    context: &MeteredContext,
-    stream: &StreamId,
-    endpoint: &str,
-) -> zmq::Result<Arc<MeteredSocket>> {
-    let dealer = context.socket(zmq::DEALER, format!("replay of {stream}"), &[])?;
-    let socket = dealer.lock();
-    socket.set_ipv6(true)?;
-    socket.set_rcvhwm(RECEIVE_HIGH_WATER_MARK)?;
-    socket.set_maxmsgsize(MAX_FRAME_BYTES)?;
-    socket.connect(endpoint)?;
-    drop(socket);
-    Ok(dealer)
 }

@@ -535,10 +535,13 @@ impl Api {
                 "is in use",
             ));
         }
-        let endpoints = definition
-            .streams
-            .iter()
-            .flat_map(|s| [Some(&s.endpoint), s.replay_endpoint.as_ref()]);
+        let endpoints = definition.streams.iter().flat_map(|s| {
+            [
+                Some(&s.endpoint),
+                s.replay_endpoint.as_ref(),
+                s.snapshot_endpoint.as_ref(),
+            ]
+        });
         for endpoint in endpoints.flatten().filter(|_| !caller.has_all_tenants()) {
             match Endpoint::remote_host(endpoint) {
                 Some(host) => caller.check_engine_host(&spec.tenant, &host)?,

@@ -10,7 +10,7 @@ use super::Api;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::exchange::statistics::hits_of_peers;
-use crate::node::{EngineProblem, TrafficKey};
+use crate::node::{EngineProblem, TrafficKey, UNSEEN_TIER_REMEDY};
 use kvindex_hits::{
     self as hits, Bin, HitCounts, HitRate, ModelTimeline, ModelVerdict, QueryContext, QueryFailure,
     QueryScope, RETENTION_MS, Timeline,
@@ -128,6 +128,12 @@ impl Api {
                         None => described.not_checked = "The self-check has not run yet.".into(),
                     }
                     add_unplaced_streams(&mut described, &unplaced);
+                    if self
+                        .node
+                        .model_has_unseen_tier(&described.tenant, &described.model)
+                    {
+                        advise_events_of_tier(&mut described);
+                    }
                     if self
                         .node
                         .is_hybrid_model(&described.tenant, &described.model)
@@ -291,6 +297,22 @@ fn add_unplaced_streams(hits: &mut v1::ModelHits, unplaced: &[(StreamId, EngineP
     };
     hits.findings.insert(position, finding);
     hits.summary = format!("{}{caveat}", hits.headline);
+}
+
+/// Replaces the remedy for evictions, because the engines already have a slower tier.
+fn advise_events_of_tier(hits: &mut v1::ModelHits) {
+    let remedy = format!(
+        "The engines have a tier without events, which may still hold these blocks. {}",
+        as_sentence(UNSEEN_TIER_REMEDY)
+    );
+    set_eviction_remedy(hits, &remedy);
+    for loss in hits
+        .losses
+        .iter_mut()
+        .filter(|loss| loss.cause() == v1::LossCause::Evicted)
+    {
+        loss.remedy.clone_from(&remedy);
+    }
 }
 
 fn as_sentence(text: &str) -> String {

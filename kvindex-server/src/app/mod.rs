@@ -237,6 +237,7 @@ impl App {
                 Arc::clone(&node),
                 Arc::clone(&cluster),
                 Arc::clone(schedulers),
+                config.pools.clone(),
             )
             .run(),
         );

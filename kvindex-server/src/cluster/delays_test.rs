@@ -55,6 +55,7 @@ async fn commands_that_are_not_committed_in_time_are_rejected() {
         Arc::clone(cluster.replica().unwrap()),
         cluster.node.index(),
         Arc::clone(&cluster.assignment.wakeups),
+        Arc::default(),
     );
     let stream = cluster.node.subscriptions().remove(0).0.stream;
     sink.propose(&stream, vec![ingest_command()]).await.unwrap();

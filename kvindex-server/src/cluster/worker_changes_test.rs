@@ -134,7 +134,9 @@ async fn stream_is_interrupted_only_if_it_cannot_be_kept_and_always_gets_the_cha
     let mut reopening = BTreeSet::new();
     let mut change_to = async |after: &WorkerDefinition, field: &str| {
         let known = node(&nodes[0]).registered_worker(&id);
-        let can_keep = known.is_none_or(|known| known.can_keep_streams(after));
+        let can_keep = known.is_none_or(|known| {
+            known.can_keep_streams(after, kvindex_core::internal::Version::NEWEST)
+        });
         let origin = WorkerOrigin::Registered;
         let registering = nodes[0].register(after.clone(), origin, IfDifferent::Replace);
         registering.await.unwrap();
@@ -159,6 +161,6 @@ async fn stream_is_interrupted_only_if_it_cannot_be_kept_and_always_gets_the_cha
             change_to(&base, &name).await;
         }
     }
-    let expected = "cleared copies engine gap_policy groups hash_profile model streams tenant";
+    let expected = "copies engine gap_policy groups hash_profile model streams tenant";
     assert_eq!(reopening, expected.split(' ').map(str::to_owned).collect());
 }

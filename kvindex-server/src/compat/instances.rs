@@ -98,6 +98,7 @@ impl RankRegistration<'_> {
                 endpoint: self.endpoint.into(),
                 replay_endpoint: self.replay_endpoint.into(),
                 topic: String::new(),
+                snapshot_endpoint: String::new(),
             }],
             hash_profile: self.hash_profile,
             replace: self.replace,

@@ -88,10 +88,7 @@ impl Config {
                 origin: "file".into(),
             });
         }
-        let is_changed = |worker: &&WorkerDefinition| {
-            let states_cleared = |config: &Self| config.stated_clear_policies.includes(worker);
-            !self.workers.contains(worker) || states_cleared(self) != states_cleared(new)
-        };
+        let is_changed = |worker: &&WorkerDefinition| !self.workers.contains(worker);
         let is_listed = |worker: &&WorkerDefinition| {
             new.workers
                 .iter()
@@ -117,8 +114,6 @@ impl Config {
         self.log.filter.clone_from(&new.log.filter);
         self.drain = new.drain;
         self.workers.clone_from(&new.workers);
-        self.stated_clear_policies
-            .clone_from(&new.stated_clear_policies);
         let family = self.discovery.family; // also used by sockets, which are opened at the start
         self.discovery = DiscoveryConfig {
             family,

@@ -28,7 +28,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvindex_core::WorkerId;
 use kvindex_core::limits::IndexLimits;
 use kvindex_engines::EngineAddress;
 
@@ -40,7 +39,7 @@ pub use forms::{InvalidValue, parse_duration, parse_size};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};
-use kvindex_engines::workers::{RawWorker, WorkerDefinition, WrittenChoice};
+use kvindex_engines::workers::{RawWorker, WorkerDefinition};
 use kvindex_kubernetes::DiscoveryConfig;
 pub(crate) use limits::RemoteAccess;
 pub use limits::{AccessConfig, ApiLimits};
@@ -94,8 +93,6 @@ section! {
         pub discovery: DiscoveryConfig;
         /// Static workers.
         pub workers: Vec<WorkerDefinition>;
-        /// The static workers whose entries state `cleared`.
-        pub stated_clear_policies: StatedClearPolicies;
         /// Stores that engines share.
         pub pools: Vec<PoolConfig>;
     }
@@ -158,29 +155,6 @@ impl Section for Vec<WorkerDefinition> {
             Ok(definition)
         };
         from.workers.iter().enumerate().map(define).collect()
-    }
-
-    fn show(&self, _: &mut Shown) {}
-
-    fn keys(_: &mut Vec<Key>) {}
-}
-
-/// The ids of the static workers whose entries state `cleared`. A definition does not show that.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StatedClearPolicies(BTreeSet<WorkerId>);
-
-impl StatedClearPolicies {
-    pub(crate) fn includes(&self, worker: &WorkerDefinition) -> bool {
-        self.0.contains(&worker.spec.id)
-    }
-}
-
-impl Section for StatedClearPolicies {
-    fn read(from: &Reader) -> Result<Self, ConfigError> {
-        let definitions = Vec::<WorkerDefinition>::read(from)?;
-        let entries = definitions.into_iter().zip(&from.workers);
-        let stating = entries.filter(|(_, entry)| entry.cleared != WrittenChoice::Unset);
-        Ok(Self(stating.map(|(worker, _)| worker.spec.id).collect()))
     }
 
     fn show(&self, _: &mut Shown) {}

@@ -267,7 +267,7 @@ fn replay_problem(
     let remedy = if worker
         .streams
         .iter()
-        .all(|stream| stream.replay_endpoint.is_some())
+        .all(|stream| stream.replay_endpoint.is_some() || stream.snapshot_endpoint.is_some())
     {
         return None;
     } else if sources.iter().all(|source| source.replay.is_some())

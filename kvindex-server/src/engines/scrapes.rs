@@ -42,6 +42,7 @@ use super::Engines;
 use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
+use crate::config::PoolConfig;
 use crate::exchange::statistics::fetch_scrapes;
 use crate::node::{Node, READ_INTERVAL, ScrapeOutcome, ScrapeTarget, TargetScrape, scrape_targets};
 use crate::schedule::{ModelKey, Schedulers};
@@ -68,6 +69,7 @@ pub(crate) struct MetricsReader {
     node: Arc<Node>,
     cluster: Arc<Cluster>,
     schedulers: Arc<Schedulers>,
+    pools: Vec<PoolConfig>,
     /// The workers at each target, as of the last worker change.
     targets: ArcSwap<BTreeMap<ScrapeTarget, TargetWorkers>>,
 }
@@ -95,12 +97,14 @@ impl MetricsReader {
         node: Arc<Node>,
         cluster: Arc<Cluster>,
         schedulers: Arc<Schedulers>,
+        pools: Vec<PoolConfig>,
     ) -> Self {
         Self {
             engines,
             node,
             cluster,
             schedulers,
+            pools,
             targets: ArcSwap::default(),
         }
     }
@@ -116,6 +120,7 @@ impl MetricsReader {
             let scrapes = self.node.scrapes();
             for target in scrapes.expire(|target| sources.contains_key(target)) {
                 self.update_scheduler(&target, None);
+                self.node.unseen_tiers().forget(&target);
             }
             self.targets.store(Arc::new(sources.clone()));
             let duties = self.duties(sources);
@@ -344,6 +349,7 @@ impl MetricsReader {
         let Some(prompts) = metrics.prompts else {
             return;
         };
+        self.watch_for_unseen_tiers(&scrape.target, metrics);
         let report = self.node.reports().get(&scrape.worker);
         let description = report
             .as_ref()
@@ -361,6 +367,18 @@ impl MetricsReader {
         };
         let hits = self.node.hits();
         hits.record_prompt_counters(&scrape.worker, &scrape.target.address, counters);
+    }
+
+    /// Skips a model with a pool, whose blocks are looked up and need no events.
+    fn watch_for_unseen_tiers(&self, target: &ScrapeTarget, metrics: &EngineMetrics) {
+        let is_of_model =
+            |pool: &PoolConfig| pool.tenant == target.tenant && pool.model == target.model;
+        if !self.pools.iter().any(is_of_model)
+            && let Some(workers) = self.targets.load().get(target)
+        {
+            self.node
+                .watch_for_unseen_tiers(target, &workers.all, metrics);
+        }
     }
 
     /// Passes a scrape to the model's scheduler, if this node has one. A node that does not

@@ -25,6 +25,7 @@ pub(super) fn subscriptions(known: &RegisteredWorker) -> impl Iterator<Item = Su
             .with_topic(&source.topic)
             .with_gap_policy(definition.gap_policy);
         subscription.replay_endpoint = source.replay_endpoint.clone();
+        subscription.snapshot_endpoint = source.snapshot_endpoint.clone();
         subscription.block_size = definition.labelled_block_size();
         // Resolving cannot fail: the hash profile was validated when the worker was defined.
         let hash_profile = definition

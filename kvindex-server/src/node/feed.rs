@@ -149,6 +149,7 @@ impl Feed {
             ),
             Command::Evict(blocks) => (&blocks.stream.worker, blocks.generation, blocks.at_ms),
             Command::Events(events) => (&events.stream.worker, events.generation, events.at_ms),
+            Command::Snapshot(part) => (&part.stream.worker, part.generation, part.at_ms),
             Command::NewGeneration {
                 stream,
                 generation,

@@ -69,6 +69,7 @@ impl Node {
         let delays = self.delays.lookup(self.state.index().shard_count());
         let unsupported = self.reports().unsupported();
         let unreachable = self.reports().unreachable();
+        let has_unseen_tier = self.unseen_tiers.lookup();
         let statuses = self.streams.lookup();
         let registry = self.state.registry();
         let over_budget = self.stream_budget.over_budget(&registry);
@@ -102,6 +103,7 @@ impl Node {
                 diverged,
                 lacks_descriptors,
                 unsupported_engine,
+                has_unseen_tier: has_unseen_tier(stream.worker),
                 unreachable_for: unreachable
                     .as_ref()
                     .and_then(|workers| Some(workers.get(stream.worker)?.elapsed())),

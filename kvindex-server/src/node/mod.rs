@@ -30,6 +30,7 @@ mod stream_costs;
 mod traffic;
 mod transfers;
 mod trust;
+mod unseen_tiers;
 
 use arc_swap::ArcSwap;
 use kvindex_engines::NameListing;
@@ -88,6 +89,7 @@ pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
 pub(crate) use traffic::{TrafficCounts, TrafficKey, TrafficSelection};
 pub use transfers::ConfirmedTransfer;
 pub(crate) use trust::{TrustCounts, api_doubt, api_doubts, api_trust_state, lag_ms};
+pub(crate) use unseen_tiers::UNSEEN_TIER_REMEDY;
 
 use caches::CacheAges;
 pub use caches::ListedCache;
@@ -113,6 +115,7 @@ pub struct Node {
     /// The P/D pairs, and the [`Self::fleet_version`] for which they were computed.
     allowed_pairs: parking_lot::Mutex<Option<(u64, Arc<AllowedPairs>)>>,
     scrapes: Scrapes,
+    unseen_tiers: unseen_tiers::UnseenTiers,
     feed: Feed,
     metrics: Metrics,
     streams: Arc<StreamStatuses>,
@@ -163,6 +166,7 @@ impl Node {
             reports: EngineReports::default(),
             allowed_pairs: parking_lot::Mutex::default(),
             scrapes: Scrapes::default(),
+            unseen_tiers: unseen_tiers::UnseenTiers::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             streams: Arc::default(),

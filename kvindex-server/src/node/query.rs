@@ -421,6 +421,7 @@ impl Node {
                 format!("unregister workers, or {RAISE_OPEN_FILES}"),
             ));
         }
+        problems.extend(self.unseen_tier_problem(id));
         let report = self.reports.get(id);
         if problems.is_empty() {
             return report;

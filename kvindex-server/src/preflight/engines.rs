@@ -60,16 +60,17 @@ async fn check_streams(worker: &WorkerDefinition, findings: &mut Vec<Finding>) {
         findings.push(Finding::warning("engines", what, next));
     }
     for stream in &worker.streams {
-        let replay = stream
-            .replay_endpoint
-            .iter()
-            .map(|endpoint| ("replay_endpoint", endpoint));
-        let sockets = [("endpoint", &stream.endpoint)].into_iter().chain(replay);
+        let sockets = [
+            ("endpoint", Some(&stream.endpoint)),
+            ("replay_endpoint", stream.replay_endpoint.as_ref()),
+            ("snapshot_endpoint", stream.snapshot_endpoint.as_ref()),
+        ];
         for (field, endpoint) in sockets {
+            let Some(endpoint) = endpoint else { continue };
             let subject = format!("worker {id}, rank {}: {field} {endpoint}", stream.dp_rank);
             findings.push(check_endpoint(field, endpoint, &subject).await);
         }
-        if stream.replay_endpoint.is_none() {
+        if stream.replay_endpoint.is_none() && stream.snapshot_endpoint.is_none() {
             let what = format!(
                 "worker {id}, rank {}: has no replay_endpoint",
                 stream.dp_rank

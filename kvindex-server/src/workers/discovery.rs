@@ -22,7 +22,7 @@ use kvindex_engines::workers::WorkerDefinition;
 use kvindex_kubernetes::{
     self as kubernetes, Condition, Conditions, DiscoveryConfig, DiscoveryFailure, DpRanks,
     EngineFacts, EngineStates, Evaluation, FoundEngine, KnownFacts, KnownWorker, KubeClient,
-    KubeWatches, SettingsState, evaluate, keep_stored_clear_policies, nearest_labels, plan,
+    KubeWatches, SettingsState, evaluate, nearest_labels, plan,
 };
 use kvindex_net::Tasks;
 use tokio::sync::watch;
@@ -222,7 +222,6 @@ impl Discovery {
                 .node()
                 .set_candidates(std::mem::take(&mut found.candidates));
             self.dp_ranks.assign(&mut found.engines, &known, now);
-            keep_stored_clear_policies(&mut found, &known);
             if !found.engines.is_empty() {
                 self.last_good_config = Some(self.config.clone());
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use kvindex_core::WorkerId;
+use kvindex_core::internal::Version;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -60,6 +61,8 @@ pub(crate) struct StaticWorkers {
     config: watch::Receiver<Config>,
     /// The last list that was read; `None` before the first.
     listed: Option<Vec<WorkerDefinition>>,
+    /// The cluster's version at that time.
+    listed_in: Option<Version>,
     /// Listed workers that are not registered yet.
     to_register: Vec<WorkerDefinition>,
     /// Workers that are no longer listed and not removed yet.
@@ -93,6 +96,7 @@ impl StaticWorkers {
             engines,
             config,
             listed: None,
+            listed_in: None,
             to_register: Vec::new(),
             to_unregister: BTreeMap::new(),
             failed_subscriptions: Vec::new(),
@@ -123,27 +127,16 @@ impl StaticWorkers {
         }
     }
 
-    /// Returns the workers of the current configuration.
-    fn read_list(&mut self) -> Vec<WorkerDefinition> {
-        let config = self.config.borrow_and_update();
-        let mut workers = config.workers.clone();
-        for worker in &mut workers {
-            if !config.stated_clear_policies.includes(worker)
-                && let Some(registered) = self.reconciler.known_worker(&worker.spec.id)
-            {
-                worker.keep_stored_clear_policy(&registered);
-            }
-        }
-        workers
-    }
-
     /// Plans the changes for a new list. All listed workers are registered again: this has no
-    /// effect on registered ones, and restores those that were unregistered by hand.
+    /// effect on registered ones, and restores those that were unregistered by hand. That is
+    /// also done when the cluster's version rises, because the earlier one may have lacked fields.
     fn reload_list(&mut self) {
-        let workers = self.read_list();
-        if self.listed.as_ref() == Some(&workers) {
+        let workers = self.config.borrow_and_update().workers.clone();
+        let version = self.reconciler.cluster().version();
+        if self.listed.as_ref() == Some(&workers) && self.listed_in == version {
             return;
         }
+        self.listed_in = version;
         self.node.set_configured_labels(&workers);
         let before = self.listed.replace(workers.clone()).unwrap_or_default();
         self.to_unregister.extend(before.iter().map(removal_entry));

@@ -407,8 +407,9 @@ pub struct WorkerMatch {
     #[prost(bool, tag = "20")]
     pub drained: bool,
     /// Whether a short match shows that the engine has evicted the rest. If not, a router should also count what it has
-    /// sent there itself. True if `trust` is `live`. In the lasting state `partial`, it is true unless the index cannot
-    /// follow the model, has lost events or blocks in the last three minutes, or lacks prefixes that are in use.
+    /// sent there itself. False if the engine has a tier that sends no events. Otherwise it is true if `trust` is `live`.
+    /// In the lasting state `partial`, it is true unless the index cannot follow the model, has lost events or blocks in
+    /// the last three minutes, or lacks prefixes that are in use.
     #[prost(bool, tag = "21")]
     pub shows_evictions: bool,
 }
@@ -2539,6 +2540,9 @@ pub struct WorkerStream {
     /// connection gives no reason.
     #[prost(string, tag = "8")]
     pub connection_failure: ::prost::alloc::string::String,
+    /// ZeroMQ endpoint for snapshots of the engine's cache.
+    #[prost(string, optional, tag = "9")]
+    pub snapshot_endpoint: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// What one rank holds on one tier.
 #[cfg_attr(
@@ -3569,6 +3573,9 @@ pub struct ScheduledEngine {
         schema(value_type = TrustState, default = "")
     )]
     pub state: i32,
+    /// Whether a short match shows that the engine has evicted the rest, as in `WorkerMatch`.
+    #[prost(bool, tag = "9")]
+    pub shows_evictions: bool,
 }
 /// A request and where it went. For a scheduled request, it is the `reservation` from `Schedule`; change its plan if the
 /// request went elsewhere, or was sent without its pull. For another request, fill in what you know.
@@ -4948,6 +4955,9 @@ pub struct RegisterRequest {
     /// binds.
     #[prost(string, tag = "16")]
     pub replay_endpoint: ::prost::alloc::string::String,
+    /// With `endpoint`: the snapshot endpoint of rank 0; rank n uses port + n. See `StreamSource.snapshot_endpoint`.
+    #[prost(string, tag = "21")]
+    pub snapshot_endpoint: ::prost::alloc::string::String,
     /// With `endpoint`: topic to subscribe to; empty means every topic.
     #[prost(string, tag = "17")]
     pub topic: ::prost::alloc::string::String,
@@ -5039,6 +5049,9 @@ pub struct StreamSource {
     /// Topic to subscribe to; empty means every topic.
     #[prost(string, tag = "4")]
     pub topic: ::prost::alloc::string::String,
+    /// ZeroMQ ROUTER endpoint that serves snapshots of the engine's cache, bound by the engine; empty if it has none.
+    #[prost(string, tag = "5")]
+    pub snapshot_endpoint: ::prost::alloc::string::String,
 }
 /// The result of a registration.
 #[cfg_attr(

@@ -18,7 +18,8 @@ import zmq
 from fuzzer import sampling
 from fuzzer.engine_server import EngineServer
 from fuzzer.scenario import Scenario
-from fuzzer.trace import Query, Trace
+from fuzzer.snapshot_server import SnapshotServer
+from fuzzer.trace import Outage, Query, Trace
 from rig import processes, tools
 from rig.engines import VLLM_ENV
 from rig.node import Node
@@ -139,13 +140,15 @@ class Player:
             if sampling.needs_samples(scenario.layout):
                 node = Node()
                 stack.callback(processes.kill, node.process)
-                worker = SampledWorker(node, name, trace.routes)
+                worker = SampledWorker(node, name, trace)
             else:
-                worker = Worker(self._node, name, trace.routes)
+                worker = Worker(self._node, name, trace)
             stack.callback(worker.close)
             for step in trace.steps:
                 if isinstance(step, bytes):
                     worker.publish(step)
+                elif isinstance(step, Outage):
+                    worker.lose(step)
                 elif isinstance(step, Query):
                     answers.append(worker.ask(step))
                 else:
@@ -163,10 +166,10 @@ def start_tracer(engine):
 class Worker:
     """A registered worker with default settings, and a model of its own. The node asks its server for all other facts."""
 
-    def __init__(self, node, name, routes):
+    def __init__(self, node, name, trace):
         self._name = name
         self._node_address = node.address
-        self._server = EngineServer(routes)
+        self._server = EngineServer(trace.routes)
         self._connection = http.client.HTTPConnection(node.address, timeout=120)
         self._events = zmq.Context.instance().socket(zmq.XPUB)
         self._events.sndhwm = 0
@@ -178,10 +181,19 @@ class Worker:
             "address": self._server.address,
             "endpoint": self._events.last_endpoint.decode(),
         }
+        self._snapshots = None
+        if trace.publisher_id:
+            self._snapshots = SnapshotServer(trace.publisher_id)
+            definition["snapshot_endpoint"] = self._snapshots.endpoint
+        first = next((it for it in trace.steps if isinstance(it, bytes | Outage)), None)
+        is_late = isinstance(first, Outage) and not first.next_batch
+        if is_late:
+            self._snapshots.advance(first.lost_batches - 1, first.snapshot)
         self._call("POST", "/v1/workers", definition)
         until("the node has asked the engine", lambda: self._status()["described"])
         until("the node has subscribed", lambda: self._events.poll(0))
-        until("the node knows that it is connected", self._is_connected)
+        if not is_late:
+            until("the node knows that it is connected", self._is_connected)
 
     def _status(self):
         (worker,) = self._call("GET", f"/v1/workers?model={self._name}")["workers"]
@@ -191,9 +203,29 @@ class Worker:
         row = self._match({"token_ids": [0]})
         return row["trust"]["reason"].startswith("connected")
 
-    def publish(self, payload):
+    def publish(self, payload, snapshot=()):
         self._events.send_multipart([b"", self._published.to_bytes(8), payload])
-        self._published += 1
+        self._advance(1, snapshot)
+
+    def _advance(self, batches, snapshot):
+        self._published += batches
+        if self._snapshots:
+            self._snapshots.advance(self._published - 1, snapshot)
+
+    def lose(self, outage):
+        """Skips the lost batches, and waits until the node has fetched the snapshot."""
+        if outage.next_batch:
+            self._published += outage.lost_batches
+            self.publish(outage.next_batch, outage.snapshot)
+        else:
+            self._advance(outage.lost_batches, outage.snapshot)
+
+        def is_restored():
+            trust = self._status()["streams"][0]["trust"]
+            has_all = trust["applied_seq"] == self._published - 1
+            return has_all and trust["state"] == "live"
+
+        until(f"the node has restored {self._name} from a snapshot", is_restored)
 
     def announce(self, prompt):
         """Handles a prompt whose match cannot be judged. Its query would change nothing, so none is sent."""
@@ -249,6 +281,8 @@ class Worker:
         self._connection.close()
         self._events.close(linger=0)
         self._server.close()
+        if self._snapshots:
+            self._snapshots.close()
 
 
 class SampledWorker(Worker):

@@ -55,6 +55,10 @@ class Scenario:
     mamba_states: int = 120
     mamba_strategy: str = "auto"
     checkpoint_level: int | None = None
+    # The batches that the engine publishes before the node starts. This and the next need snapshots.
+    late_start: int = 0
+    # The chance that an outage begins with a batch.
+    outages: float = 0
 
     # The traffic.
     requests: int = 120

@@ -109,4 +109,8 @@ def draw_settings(layout: Layout, dice: random.Random) -> dict[str, object]:
         if settings["overlapping_steps"]:
             settings["mamba_strategy"] = strategy
         settings["checkpoint_level"] = dice.choice([None, None, 3])
+    # SGLang refuses snapshots with Dynamo's format.
+    if not settings["event_format"]:
+        settings["late_start"] = dice.choice([0, 5, 40])
+        settings["outages"] = dice.choice([0, 0.01, 0.03])
     return settings

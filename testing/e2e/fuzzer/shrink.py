@@ -6,7 +6,7 @@ import msgpack
 
 from fuzzer import verdict
 from fuzzer.scenario import plain_settings
-from fuzzer.trace import Query
+from fuzzer.trace import Outage, Query
 
 # Requests are removed in at most this many pieces at a time, because each try takes about a second.
 MAX_PIECES = 32
@@ -79,6 +79,10 @@ def story(run):
     for step in run.trace.steps:
         if isinstance(step, bytes):
             yield from describe_batch(step, numbers)
+        if isinstance(step, Outage):
+            yield f"{step.lost_batches} batches are lost, and the node gets this snapshot:"
+            for _, chunk in step.snapshot:
+                yield from describe_batch(chunk, numbers)
         if not isinstance(step, Query):
             continue
         answer = next(answers)

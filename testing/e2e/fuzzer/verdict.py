@@ -11,6 +11,7 @@ from fuzzer import sampling
 from fuzzer.layouts import WINDOW_KINDS
 from fuzzer.player import Answer, Run
 from fuzzer.scenario import Scenario
+from fuzzer.trace import Outage
 
 TOO_SHORT = "too short"
 TOO_LONG = "too long"
@@ -114,7 +115,7 @@ LIMITS = [
     Limit("a window that ends inside a full-attention block", has_uneven_window, TOO_SHORT, "unplaced_blocks"),
     Limit("unsampled hits inside a block", lambda s: s.layout.has_partial_hits, TOO_SHORT, "unplaced_blocks", only_if=is_unsampled),
     Limit("a drafter's window", has_drafter, TOO_SHORT, "unknown_groups"),
-    Limit("a drafter's window", has_drafter, TOO_LONG),
+    Limit("a drafter's window", has_drafter, TOO_LONG, "hidden_states"),
     Limit("small Mamba blocks without DCP", has_small_states_without_hits, TOO_LONG, only_if=ends_inside_a_block),
     Limit("report mode `full`", lambda s: s.full_reports, TOO_LONG, "repeated_reports"),
     # That doubt comes only once two such requests have been close together.
@@ -218,11 +219,22 @@ def trust_faults(run, limits):
     return found
 
 
+def lists_removed_pages(run):
+    """Returns true if a snapshot may list host pages of a hybrid that SGLang has announced twice and removed once."""
+    has_snapshot = any(isinstance(step, Outage) for step in run.trace.steps)
+    return has_snapshot and run.scenario.host_size and is_hybrid(run.scenario)
+
+
 def sglang_faults(run):
     """Checks that a match is as long as SGLang's pages, also if states are missing, and has no needless doubt."""
     answers = run.answers
+    beyond = [answer for answer in answers if answer.excess_over_pages > 0]
+    if lists_removed_pages(run):
+        beyond = [
+            answer for answer in beyond if answer.matched_tokens == answer.device_tokens
+        ]
     found = {
-        BEYOND_PAGES: [answer for answer in answers if answer.excess_over_pages > 0],
+        BEYOND_PAGES: beyond,
         "shorter than the engine's pages": [
             answer for answer in answers if answer.excess_over_pages < 0
         ],

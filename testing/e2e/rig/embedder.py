@@ -8,8 +8,9 @@ from rig import FOLLOW_EXAMPLE, processes
 class Embedder:
     """Starts the example for rank 0 of an engine. `event_port` is that of a relay."""
 
-    def __init__(self, engine, event_port=None):
-        ports = event_port or engine.event_port, engine.replay_port
+    def __init__(self, engine, event_port=None, snapshot_port=None):
+        ports = [event_port or engine.event_port, engine.replay_port]
+        ports += [snapshot_port] if snapshot_port else []
         sockets = ",".join(f"tcp://{engine.host}:{port}" for port in ports)
         self.process = processes.start(
             "follow",

@@ -301,8 +301,8 @@ class Sglang(Engine):
                 "--dtype",
                 "float32",
             ),
-            # Servers that start together may otherwise choose the same one.
-            *("--nccl-port", next(ports)),
+            # Servers that start together may otherwise choose the same one. Each rank needs its own.
+            *(("--nccl-port", next(ports)) if self.ranks == 1 else ()),
             *("--disable-overlap-schedule", "--sleep-on-idle", "--skip-server-warmup"),
             *(
                 "--context-length",
@@ -322,8 +322,15 @@ class Sglang(Engine):
             env={
                 "PYTHONPATH": shim.parents[1],
                 "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": 0,
+                **self._shared_cores(),
             },
         )
+
+    def _shared_cores(self):
+        """By default, each rank needs a NUMA node of its own."""
+        cores = ",".join(map(str, os.sched_getaffinity(0)))
+        shared = {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(self.ranks * [cores])}
+        return shared if self.ranks > 1 else {}
 
     def version(self):
         return self.call("/server_info")["version"]

@@ -446,7 +446,7 @@ VLLM = Tool(
 SGLANG = Tool(
     "sglang",
     conda=PYTORCH,
-    wheels=("sglang==1.0.1", "dill", "triton"),
+    wheels=("sglang==1.0.2", "dill", "triton"),
     without=tuple(NOT_FOR_CPU),
     has_lock=True,
 )

@@ -128,6 +128,7 @@ impl Engines {
                     String::new()
                 },
                 topic: engine.topic.clone(),
+                snapshot_endpoint: String::new(),
             };
             let request = v1::RegisterRequest {
                 worker_id: engine.name.clone(),

@@ -47,6 +47,7 @@ pub(crate) fn all(engines: &[EnginePlan]) -> Vec<WorkerDefinition> {
             endpoint: endpoint(&engine.stream),
             replay_endpoint: (engine.buffer > 0).then(|| format!("{}0", endpoint(&engine.stream))),
             topic: String::new(),
+            snapshot_endpoint: None,
         });
     }
     workers.into_values().collect()

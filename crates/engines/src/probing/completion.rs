@@ -170,6 +170,7 @@ fn reported_stream(source: &EventSource, engine: &EngineAddress) -> RawStream {
         dp_rank: source.rank,
         endpoint: endpoint(&source.publisher).unwrap_or_default(),
         replay_endpoint: endpoint(&source.replay).unwrap_or_default(),
+        snapshot_endpoint: endpoint(&source.snapshots).unwrap_or_default(),
         topic: source.topic.clone(),
     }
 }

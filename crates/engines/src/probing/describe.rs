@@ -476,12 +476,37 @@ impl Questions {
                 .filter(ServerInfo::is_sglang)
             {
                 description.read_server_info(info);
-                break;
+                return self.ask_for_mamba_layers(description).await;
             }
         }
         Ok(())
     }
+
+    /// Recognizes the Mamba hybrids that `/server_info` does not show, by their architecture.
+    async fn ask_for_mamba_layers(
+        &self,
+        description: &mut EngineDescription,
+    ) -> Result<(), DescribeError> {
+        #[derive(Deserialize)]
+        struct ModelInfo {
+            architectures: Vec<String>,
+        }
+        if description.cache.hidden_layers.is_none()
+            && let Some(info) = self.json::<ModelInfo>("/model_info").await?
+            && info
+                .architectures
+                .iter()
+                .any(|name| UNMARKED_MAMBA_MODELS.contains(&name.as_str()))
+        {
+            description.cache.hidden_layers = Some(GroupKind::Mamba);
+        }
+        Ok(())
+    }
 }
+
+/// The models that have Mamba states (`uses_ssm_state` in `srt/configs/hybrid_arch.py` of SGLang 1.0.2),
+/// although SGLang does not set `uses_mamba_radix_cache` for them (`srt/arg_groups/overrides.py`).
+const UNMARKED_MAMBA_MODELS: [&str; 2] = ["Lfm2VlForConditionalGeneration", "NemotronH_Nano_VL_V2"];
 
 /// The response of SGLang's `/server_info`: its resolved command-line arguments, and values such as
 /// its version and cache capacity.

@@ -20,8 +20,11 @@ use std::net::{IpAddr, Ipv4Addr};
 /// The first releases that are known to bind their publisher on loopback.
 const FIRST_BINDING_VLLM: Release = Release::new(0, 31, 0);
 const FIRST_BINDING_SGLANG: Release = Release::new(1, 0, 1);
+/// The first release that serves snapshots of its cache.
+const FIRST_SNAPSHOTS_SGLANG: Release = Release::new(1, 0, 2);
 /// The recommended ports of rank 0. They are far enough apart for the further ranks.
 const EVENT_PORT: u16 = 5557;
+const SNAPSHOT_PORT: u16 = 5590;
 const REPLAY_PORT: u16 = 6590;
 
 /// Where an engine should publish its KV events.
@@ -69,11 +72,21 @@ impl EventAdvice {
     /// Returns the value of `replay_endpoint`.
     #[must_use]
     pub fn replay_endpoint(self) -> String {
+        self.bound_endpoint(REPLAY_PORT)
+    }
+
+    /// Returns the value of `snapshot_endpoint`; `None` unless the engine's release is known to have it.
+    #[must_use]
+    pub fn snapshot_endpoint(self, kind: EngineKind, version: Option<&str>) -> Option<String> {
+        let release = version.and_then(parse_version);
+        let has_snapshots = kind == EngineKind::Sglang && release >= Some(FIRST_SNAPSHOTS_SGLANG);
+        has_snapshots.then(|| self.bound_endpoint(SNAPSHOT_PORT))
+    }
+
+    fn bound_endpoint(self, port: u16) -> String {
         match self {
-            Self::BindAll => format!("tcp://*:{REPLAY_PORT}"),
-            Self::BindLoopback(ip) | Self::ConnectOnLoopback(ip) => {
-                format!("tcp://{ip}:{REPLAY_PORT}")
-            }
+            Self::BindAll => format!("tcp://*:{port}"),
+            Self::BindLoopback(ip) | Self::ConnectOnLoopback(ip) => format!("tcp://{ip}:{port}"),
         }
     }
 

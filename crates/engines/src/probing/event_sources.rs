@@ -25,6 +25,8 @@ pub struct EventSource {
     pub publisher: Option<EventSocket>,
     /// The replay socket; `None` if there is none, or it does not use TCP.
     pub replay: Option<EventSocket>,
+    /// The snapshot socket; `None` if there is none, or it does not use TCP.
+    pub snapshots: Option<EventSocket>,
     /// The topic of the events; may be empty.
     pub topic: String,
 }
@@ -92,6 +94,7 @@ pub(crate) struct PublisherConfig {
     publisher: Option<String>,
     endpoint: Option<String>,
     replay_endpoint: Option<String>,
+    snapshot_endpoint: Option<String>,
     topic: Option<String>,
 }
 
@@ -102,6 +105,7 @@ impl PublisherConfig {
             rank,
             publisher: socket(self.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT)),
             replay: self.replay_endpoint.as_deref().and_then(socket),
+            snapshots: self.snapshot_endpoint.as_deref().and_then(socket),
             // Fall back to the empty topic, which subscribes to all events.
             topic: self
                 .topic
@@ -122,6 +126,8 @@ pub(crate) fn parse_vllm(
     });
     let source = |(rank, config): (&u32, &PublisherConfig)| {
         let mut source = config.source(*rank, 0);
+        // Only SGLang's protocol for snapshots is known.
+        source.snapshots = None;
         // vLLM binds only `*` and `::`. For `0.0.0.0` it connects instead, so there is no socket to
         // subscribe to.
         source.publisher.take_if(|_| {
@@ -139,8 +145,8 @@ pub(crate) fn parse_vllm(
         .then(|| sources.collect())
 }
 
-/// Reads SGLang's `--kv-events-config`, or else the summary in `/server_info`. Rank n adds n to the
-/// publisher port and to the replay port. Returns `None` if the flag's text or the number of ranks
+/// Reads SGLang's `--kv-events-config`, or else the summary in `/server_info`. Rank n adds n to each
+/// port. Returns `None` if the flag's text or the number of ranks
 /// is invalid.
 pub(crate) fn parse_sglang(
     flag: Option<&str>,
@@ -161,6 +167,7 @@ pub(crate) fn parse_sglang(
                 publisher: Some("zmq".into()),
                 endpoint: summary.endpoint_port_base.map(endpoint),
                 replay_endpoint: summary.replay_endpoint_port_base.map(endpoint),
+                snapshot_endpoint: summary.snapshot_endpoint_port_base.map(endpoint),
                 topic: summary.topic.clone(),
             }
         }
@@ -184,7 +191,13 @@ pub(crate) async fn use_engine_host(
 ) -> Result<(), EngineError> {
     let sockets = sources
         .iter_mut()
-        .flat_map(|source| [&mut source.publisher, &mut source.replay])
+        .flat_map(|source| {
+            [
+                &mut source.publisher,
+                &mut source.replay,
+                &mut source.snapshots,
+            ]
+        })
         .flatten();
     let hosts: Vec<&mut String> = sockets.filter_map(|socket| socket.host.as_mut()).collect();
     if hosts.is_empty() {
@@ -206,6 +219,7 @@ pub(crate) struct EventSummary {
     pub(crate) endpoint_host: Option<String>,
     pub(crate) endpoint_port_base: Option<u16>,
     pub(crate) replay_endpoint_port_base: Option<u16>,
+    pub(crate) snapshot_endpoint_port_base: Option<u16>,
     pub(crate) topic: Option<String>,
     pub(crate) block_size: Option<u32>,
     pub(crate) dp_size: Option<u32>,

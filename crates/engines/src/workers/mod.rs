@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::engine::{ClearPolicy, EventKeys, HiddenIdentity};
+use kvindex_core::internal::Version;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::worker::InvalidWorker;
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
@@ -105,6 +106,7 @@ pub struct RawWorker {
     pub streams: Vec<RawStream>,
     pub endpoint: String,
     pub replay_endpoint: String,
+    pub snapshot_endpoint: String,
     pub topic: String,
     pub data_parallel_size: u32,
     pub groups: Vec<RawGroup>,
@@ -128,6 +130,7 @@ pub struct RawStream {
     pub dp_rank: u32,
     pub endpoint: String,
     pub replay_endpoint: String,
+    pub snapshot_endpoint: String,
     pub topic: String,
 }
 
@@ -196,6 +199,10 @@ pub struct StreamSource {
     pub replay_endpoint: Option<String>,
     /// Topic to subscribe to; empty for all topics.
     pub topic: String,
+    /// ZeroMQ ROUTER endpoint that serves snapshots of the engine's cache. Programs before cluster
+    /// version 3 cannot read a source that has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_endpoint: Option<String>,
 }
 
 impl RawWorker {
@@ -306,12 +313,16 @@ impl RawWorker {
                 sources::from_base_endpoint(
                     &self.endpoint,
                     &self.replay_endpoint,
+                    &self.snapshot_endpoint,
                     &self.topic,
                     ranks,
                 )?
             }
             (true, true) if !self.replay_endpoint.is_empty() => {
                 return Err(FieldError::new("replay_endpoint", "needs endpoint"));
+            }
+            (true, true) if !self.snapshot_endpoint.is_empty() => {
+                return Err(FieldError::new("snapshot_endpoint", "needs endpoint"));
             }
             (true, true) if !self.topic.is_empty() => {
                 return Err(FieldError::new("topic", "needs endpoint"));
@@ -406,20 +417,26 @@ impl WorkerDefinition {
             .collect()
     }
 
-    /// Keeps `cleared = "device"` of the `registered` worker. Call it for a definition whose file or
-    /// pod does not state `cleared`.
-    ///
-    /// Programs before version 1 stored that value as their default, and registering another one
-    /// would drop the worker's blocks.
-    pub fn keep_stored_clear_policy(&mut self, registered: &Self) {
-        if registered.spec.cleared == ClearPolicy::Device {
-            self.spec.cleared = ClearPolicy::Device;
-        }
+    /// Returns true if a stream has a snapshot endpoint.
+    #[must_use]
+    pub fn has_snapshots(&self) -> bool {
+        self.streams.iter().any(|it| it.snapshot_endpoint.is_some())
     }
 
-    /// Returns true if blocks stored under this definition stay valid under `other`.
+    /// Returns the streams without their snapshot endpoints.
     #[must_use]
-    pub fn keeps_blocks_under(&self, other: &Self) -> bool {
+    pub fn streams_without_snapshots(&self) -> Vec<StreamSource> {
+        let without = |source: &StreamSource| StreamSource {
+            snapshot_endpoint: None,
+            ..source.clone()
+        };
+        self.streams.iter().map(without).collect()
+    }
+
+    /// Returns true if blocks stored under this definition stay valid under `other`, by the rules of
+    /// a cluster version.
+    #[must_use]
+    pub fn keeps_blocks_under(&self, other: &Self, version: Version) -> bool {
         let are_versions_known =
             self.spec.engine_version.is_some() && other.spec.engine_version.is_some();
         let identity = |definition: &Self| {
@@ -432,8 +449,9 @@ impl WorkerDefinition {
                 // changes the hash scheme, which is compared next.
                 spec.engine_version.clone().filter(|_| are_versions_known),
                 spec.profile().hash_scheme(EventKeys::Carried, 0),
-                (spec.copies, spec.cleared, spec.groups.clone()),
-                definition.streams.clone(),
+                (spec.copies, spec.groups.clone()),
+                (version < Version::THREE).then_some(spec.cleared),
+                definition.streams_without_snapshots(),
             )
         };
         identity(self) == identity(other)

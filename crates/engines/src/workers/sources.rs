@@ -26,6 +26,7 @@ const PORT_SPACING_ADVICE: &str = "each rank uses the next port, so the engine's
 enum EndpointRole {
     Publishing,
     Replaying,
+    Snapshots,
 }
 
 impl EndpointRole {
@@ -33,6 +34,7 @@ impl EndpointRole {
         match self {
             Self::Publishing => "endpoint",
             Self::Replaying => "replay_endpoint",
+            Self::Snapshots => "snapshot_endpoint",
         }
     }
 
@@ -40,13 +42,14 @@ impl EndpointRole {
         match self {
             Self::Publishing => "publishes",
             Self::Replaying => "replays",
+            Self::Snapshots => "serves snapshots",
         }
     }
 
     fn parse(self, text: &str) -> Result<Endpoint, kvindex_net::InvalidEndpoint> {
         match self {
             Self::Publishing => Endpoint::parse(text),
-            Self::Replaying => Endpoint::parse_replay(text),
+            Self::Replaying | Self::Snapshots => Endpoint::parse_replay(text),
         }
     }
 }
@@ -98,12 +101,17 @@ pub(crate) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, F
             "" => None,
             text => Some(claim(EndpointRole::Replaying, text)?),
         };
+        let snapshot_endpoint = match stream.snapshot_endpoint.as_str() {
+            "" => None,
+            text => Some(claim(EndpointRole::Snapshots, text)?),
+        };
         let dp_rank = DpRank(rank);
         sources.push(StreamSource {
             dp_rank,
             endpoint,
             replay_endpoint: replay,
             topic: stream.topic.clone(),
+            snapshot_endpoint,
         });
     }
     sources.sort_by_key(|source| source.dp_rank);
@@ -144,6 +152,7 @@ fn shared_port_message(text: &str, user: EndpointUser, other: EndpointUser) -> S
 pub(super) fn from_base_endpoint(
     endpoint: &str,
     replay_endpoint: &str,
+    snapshot_endpoint: &str,
     topic: &str,
     ranks: u32,
 ) -> Result<Vec<StreamSource>, FieldError> {
@@ -165,12 +174,30 @@ pub(super) fn from_base_endpoint(
     if let Some(message) = collision(&publish, &replay) {
         return Err(FieldError::new("replay_endpoint", message));
     }
+    let snapshots = match snapshot_endpoint {
+        "" => Vec::new(),
+        text => per_rank(EndpointRole::Snapshots, text)?,
+    };
+    let taken: BTreeSet<_> = publish
+        .iter()
+        .chain(&replay)
+        .map(Endpoint::dedup_key)
+        .collect();
+    if let Some(shared) = snapshots.iter().find(|it| taken.contains(&it.dedup_key())) {
+        let message = format!(
+            "a rank would serve snapshots on {shared}, where one publishes or replays: each rank uses the next port, \
+             so the engine's ports must be at least as far apart as there are ranks ({ranks})"
+        );
+        return Err(FieldError::new("snapshot_endpoint", message));
+    }
+    let mut snapshots = snapshots.into_iter();
     let mut replay = replay.into_iter();
     let sources = (0..).zip(publish).map(|(rank, endpoint)| StreamSource {
         dp_rank: DpRank(rank),
         endpoint: endpoint.to_string(),
         replay_endpoint: replay.next().map(|endpoint| endpoint.to_string()),
         topic: topic.to_owned(),
+        snapshot_endpoint: snapshots.next().map(|endpoint| endpoint.to_string()),
     });
     Ok(sources.collect())
 }

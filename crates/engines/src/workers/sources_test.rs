@@ -9,12 +9,13 @@ fn stream(dp_rank: u32, endpoint: &str, replay_endpoint: &str) -> RawStream {
         endpoint: endpoint.into(),
         replay_endpoint: replay_endpoint.into(),
         topic,
+        snapshot_endpoint: String::new(),
     }
 }
 
 #[test]
 fn ranks_are_spread_over_ports() {
-    let sources = from_base_endpoint("tcp://h:5557", "tcp://h:5657", "kv", 2).unwrap();
+    let sources = from_base_endpoint("tcp://h:5557", "tcp://h:5657", "", "kv", 2).unwrap();
     let second = &sources[1];
     assert_eq!(
         (
@@ -29,19 +30,19 @@ fn ranks_are_spread_over_ports() {
 
 #[test]
 fn ranks_are_spread_over_bound_ports() {
-    let sources = from_base_endpoint("tcp://*:5557", "tcp://h:5558", "", 2).unwrap();
+    let sources = from_base_endpoint("tcp://*:5557", "tcp://h:5558", "", "", 2).unwrap();
     assert_eq!(
         sources[1].endpoint, "tcp://*:5558",
         "the engine's port 5558 is another machine's"
     );
     assert_eq!(sources[1].replay_endpoint.as_deref(), Some("tcp://h:5559"));
-    let one = from_base_endpoint("bind+tcp://127.0.0.1:5557", "", "", 2).unwrap();
+    let one = from_base_endpoint("bind+tcp://127.0.0.1:5557", "", "", "", 2).unwrap();
     assert_eq!(one[1].endpoint, "bind+tcp://127.0.0.1:5558");
 }
 
 #[test]
 fn adjacent_ports_are_refused_with_two_ranks() {
-    let error = from_base_endpoint("tcp://h:5557", "tcp://H:5558", "", 2).unwrap_err();
+    let error = from_base_endpoint("tcp://h:5557", "tcp://H:5558", "", "", 2).unwrap_err();
     assert_eq!(error.field, "replay_endpoint");
     for part in [
         "rank 1 would publish on tcp://h:5558, where rank 0 replays",
@@ -51,17 +52,17 @@ fn adjacent_ports_are_refused_with_two_ranks() {
     ] {
         assert!(error.message.contains(part), "{part}: {error}");
     }
-    assert!(from_base_endpoint("tcp://h:5557", "tcp://h:5558", "", 1).is_ok());
-    assert!(from_base_endpoint("tcp://h:5557", "tcp://h:5559", "", 2).is_ok());
+    assert!(from_base_endpoint("tcp://h:5557", "tcp://h:5558", "", "", 1).is_ok());
+    assert!(from_base_endpoint("tcp://h:5557", "tcp://h:5559", "", "", 2).is_ok());
     // Replay ports below the publishing ones collide as well.
-    let below = from_base_endpoint("tcp://h:5558", "tcp://h:5557", "", 2).unwrap_err();
+    let below = from_base_endpoint("tcp://h:5558", "tcp://h:5557", "", "", 2).unwrap_err();
     assert!(
         below
             .message
             .contains("rank 0 would publish on tcp://h:5558, where rank 1 replays"),
         "{below}"
     );
-    let same = from_base_endpoint("tcp://h:5557", "tcp://h:5557", "", 1).unwrap_err();
+    let same = from_base_endpoint("tcp://h:5557", "tcp://h:5557", "", "", 1).unwrap_err();
     assert!(
         same.message
             .contains("rank 0 would publish on tcp://h:5557, where rank 0 replays"),
@@ -72,19 +73,21 @@ fn adjacent_ports_are_refused_with_two_ranks() {
 #[test]
 fn errors_name_the_field_and_the_limit() {
     assert_eq!(
-        from_base_endpoint("tcp://h", "", "", 1).unwrap_err().field,
+        from_base_endpoint("tcp://h", "", "", "", 1)
+            .unwrap_err()
+            .field,
         "endpoint"
     );
-    let bound = from_base_endpoint("tcp://h:1", "tcp://*:2", "", 1).unwrap_err();
+    let bound = from_base_endpoint("tcp://h:1", "tcp://*:2", "", "", 1).unwrap_err();
     assert_eq!(
         (bound.field.as_str(), bound.message.contains("always binds")),
         ("replay_endpoint", true)
     );
-    let many = from_base_endpoint("tcp://h:1", "", "", MAX_DP_RANKS + 1).unwrap_err();
+    let many = from_base_endpoint("tcp://h:1", "", "", "", MAX_DP_RANKS + 1).unwrap_err();
     assert_eq!(many.field, "data_parallel_size");
     assert!(many.message.contains(&MAX_DP_RANKS.to_string()), "{many}");
     assert_eq!(
-        from_base_endpoint("tcp://h:65535", "", "", 2)
+        from_base_endpoint("tcp://h:65535", "", "", "", 2)
             .unwrap_err()
             .field,
         "endpoint"
@@ -165,4 +168,17 @@ fn listed_streams_are_sorted_by_rank_and_keep_their_topic() {
         ),
         (None, Some("tcp://h:9"))
     );
+}
+
+#[test]
+fn each_rank_has_its_own_snapshot_port() {
+    let sources = from_base_endpoint("tcp://h:5557", "", "tcp://h:5590", "", 2).unwrap();
+    assert_eq!(
+        sources[1].snapshot_endpoint.as_deref(),
+        Some("tcp://h:5591")
+    );
+    for taken in ["tcp://h:5558", "tcp://h:6589"] {
+        let error = from_base_endpoint("tcp://h:5557", "tcp://h:6590", taken, "", 2).unwrap_err();
+        assert_eq!(error.field, "snapshot_endpoint");
+    }
 }

@@ -122,14 +122,14 @@ fn differences_name_both_values() {
         [r#"address is "10.0.0.1:8000", not "10.0.0.2:8000""#]
     );
     assert!(first.differences(&first).is_empty());
-    assert!(first.keeps_blocks_under(&second));
+    assert!(first.keeps_blocks_under(&second, kvindex_core::internal::Version::NEWEST));
     let sglang = RawWorker {
         engine: "sglang".into(),
         ..raw()
     }
     .check(GapPolicy::Purge)
     .unwrap();
-    assert!(!first.keeps_blocks_under(&sglang));
+    assert!(!first.keeps_blocks_under(&sglang, kvindex_core::internal::Version::NEWEST));
 }
 
 #[test]
@@ -142,9 +142,12 @@ fn version_that_becomes_known_keeps_the_blocks_unless_it_changes_their_hashes() 
         .check(GapPolicy::Purge)
         .unwrap()
     };
-    assert!(with("").keeps_blocks_under(&with("0.35.0")));
-    assert!(!with("").keeps_blocks_under(&with("0.17.0")));
-    assert!(!with("0.34.0").keeps_blocks_under(&with("0.35.0")));
+    assert!(with("").keeps_blocks_under(&with("0.35.0"), kvindex_core::internal::Version::NEWEST));
+    assert!(!with("").keeps_blocks_under(&with("0.17.0"), kvindex_core::internal::Version::NEWEST));
+    assert!(
+        !with("0.34.0")
+            .keeps_blocks_under(&with("0.35.0"), kvindex_core::internal::Version::NEWEST)
+    );
 }
 
 #[test]

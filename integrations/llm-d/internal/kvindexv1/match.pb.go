@@ -1236,8 +1236,9 @@ type WorkerMatch struct {
 	// Whether routers must send no new requests to the worker.
 	Drained bool `protobuf:"varint,20,opt,name=drained,proto3" json:"drained,omitempty"`
 	// Whether a short match shows that the engine has evicted the rest. If not, a router should also count what it has
-	// sent there itself. True if `trust` is `live`. In the lasting state `partial`, it is true unless the index cannot
-	// follow the model, has lost events or blocks in the last three minutes, or lacks prefixes that are in use.
+	// sent there itself. False if the engine has a tier that sends no events. Otherwise it is true if `trust` is `live`.
+	// In the lasting state `partial`, it is true unless the index cannot follow the model, has lost events or blocks in
+	// the last three minutes, or lacks prefixes that are in use.
 	ShowsEvictions bool `protobuf:"varint,21,opt,name=shows_evictions,json=showsEvictions,proto3" json:"shows_evictions,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

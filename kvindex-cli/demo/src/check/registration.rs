@@ -63,6 +63,7 @@ fn registration(
         endpoint: engine.publish.clone(),
         replay_endpoint: engine.replay.clone(),
         topic: engine.topic.clone(),
+        snapshot_endpoint: String::new(),
     };
     v1::RegisterRequest {
         worker_id: engine.name.clone(),

@@ -43,7 +43,7 @@ use records::{StreamRecord, WorkerRecord};
 
 const ENVELOPE: EnvelopeFormat = EnvelopeFormat {
     magic: b"KVXSNAP\0",
-    newest: 2,
+    newest: 3,
 };
 
 /// Why bytes cannot be read as a snapshot.
@@ -189,13 +189,13 @@ impl Snapshot {
         }
     }
 
-    /// Returns the snapshot in an envelope of the oldest version that can express it. Entries of
-    /// version 1 produce only such states, so older nodes read all snapshots until the cluster's
-    /// version rises.
+    /// Returns the snapshot in an envelope of the oldest version that can express it. Entries
+    /// produce only states that their own version can express, so older nodes read all snapshots
+    /// until the cluster's version rises.
     fn encode(&self) -> Vec<u8> {
-        let mut streams = self.workers.iter().flat_map(|worker| &worker.streams);
-        let needs_version_2 = streams.any(StreamRecord::needs_version_2);
-        ENVELOPE.encode(if needs_version_2 { 2 } else { 1 }, self)
+        let streams = self.workers.iter().flat_map(|worker| &worker.streams);
+        let version = streams.map(StreamRecord::oldest_version).max();
+        ENVELOPE.encode(version.unwrap_or(1), self)
     }
 
     /// Returns the run at `at` and the offsets of the next run, or `None` if the columns are

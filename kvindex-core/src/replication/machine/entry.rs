@@ -18,6 +18,7 @@ use std::borrow::Cow;
 
 use super::command::ShardCommand;
 use super::version::{Version, VersionError, Versions};
+use crate::command::Command;
 
 /// Maximum ratio of uncompressed to compressed size. Bounds the allocation that a small input can
 /// cause. Commands that compress better are stored uncompressed.
@@ -61,6 +62,16 @@ pub enum CodecError {
 
 fn invalid(why: impl std::fmt::Display) -> CodecError {
     CodecError::Invalid(why.to_string())
+}
+
+/// Returns an error for a command that a version lacks entirely.
+fn check_version(version: Version, command: &ShardCommand) -> Result<(), CodecError> {
+    if version < Version::THREE && matches!(command, ShardCommand::Index(Command::Snapshot(_))) {
+        return Err(invalid(format!(
+            "version {version} has no snapshots of engines"
+        )));
+    }
+    Ok(())
 }
 
 /// Encodes commands as one log entry, in the format of `version` and
@@ -112,6 +123,7 @@ impl EntryEncoder {
     /// # Errors
     /// See [`encode`]. The entry is unchanged after an error.
     pub fn push(&mut self, command: &ShardCommand) -> Result<(), CodecError> {
+        check_version(self.version, command)?;
         let restricted = match command {
             ShardCommand::Index(command) => self.version.restrict(command).map(ShardCommand::Index),
             ShardCommand::Host(_) => None,
@@ -172,6 +184,7 @@ pub fn decode(entry: &[u8]) -> Result<Entry, CodecError> {
     let mut rest = &*bytes;
     while !rest.is_empty() {
         let (command, after) = postcard::take_from_bytes(rest).map_err(invalid)?;
+        check_version(version, &command)?;
         commands.push(command);
         rest = after;
     }

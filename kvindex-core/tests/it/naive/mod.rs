@@ -16,7 +16,7 @@ mod placing;
 use std::collections::BTreeMap;
 
 use kvindex_core::command::{EvictedBlocks, GapPolicy, StreamEvents};
-use kvindex_core::hash::LocalBlockHash;
+use kvindex_core::hash::{HashScheme, LocalBlockHash};
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::internal::Namespace;
 use kvindex_core::{
@@ -65,6 +65,14 @@ struct Stream {
     size_known: bool,
     missed_events: bool,
     has_dropped_blocks: bool,
+    /// The hash scheme of the last store on the device that had tokens.
+    device_scheme: Option<HashScheme>,
+    /// Whether the stream has kept blocks in a shared store across a restart.
+    has_inherited: bool,
+    /// Whether it has stored nothing on the device since.
+    is_unchecked: bool,
+    /// Whether the store has changed since the last stored block.
+    is_renamed: bool,
     tiers: BTreeMap<Tier, Held>,
 }
 
@@ -117,7 +125,15 @@ impl Naive {
                     registration,
                     streams,
                 };
-                self.workers.entry(spec.id.clone()).or_insert_with(new).spec = (**spec).clone();
+                let worker = self.workers.entry(spec.id.clone()).or_insert_with(new);
+                if worker.spec.shared_store != spec.shared_store {
+                    let streams = worker.streams.values_mut();
+                    for stream in streams {
+                        stream.drop_inherited(&mut outcome);
+                        stream.is_renamed = true;
+                    }
+                }
+                worker.spec = (**spec).clone();
             }
             Command::Unregister { worker } => {
                 let gone = self.workers.remove(worker);
@@ -144,10 +160,10 @@ impl Naive {
                 registration,
                 ..
             } => {
-                if let Some((_, stream)) =
+                if let Some((spec, stream)) =
                     self.enter(stream, *registration, *generation, &mut outcome)
                 {
-                    stream.gap(*first, *last, *policy, &mut outcome);
+                    stream.gap(spec, *first, *last, *policy, &mut outcome);
                 }
             }
             Command::Clear { stream: id, .. } => {
@@ -193,11 +209,19 @@ impl Naive {
             return None;
         }
         if generation > stream.generation {
-            stream.clear(None, outcome);
-            *stream = Stream {
-                generation,
-                ..Stream::default()
-            };
+            stream.keep_shared_store(spec, outcome);
+            if stream.is_renamed {
+                stream.clear(None, outcome);
+            }
+            let former = std::mem::take(stream);
+            stream.generation = generation;
+            if !former.tiers.is_empty() {
+                stream.tiers = former.tiers;
+                stream.size_known = former.size_known;
+                stream.device_scheme = former.device_scheme;
+                stream.has_inherited = true;
+                stream.is_unchecked = true;
+            }
             outcome.generations += 1;
         }
         Some((spec, stream))
@@ -338,7 +362,14 @@ impl Stream {
         outcome.dropped += (before - self.entries()) as u64;
     }
 
-    fn gap(&mut self, first: BatchSeq, last: BatchSeq, policy: GapPolicy, outcome: &mut Outcome) {
+    fn gap(
+        &mut self,
+        spec: &WorkerSpec,
+        first: BatchSeq,
+        last: BatchSeq,
+        policy: GapPolicy,
+        outcome: &mut Outcome,
+    ) {
         if self.applied.is_some_and(|applied| last <= applied) || last < first {
             outcome.duplicates += 1;
             return;
@@ -346,7 +377,28 @@ impl Stream {
         self.applied = Some(last);
         self.missed_events = true;
         if policy == GapPolicy::Purge {
-            self.clear(None, outcome);
+            self.keep_shared_store(spec, outcome);
+        }
+    }
+
+    /// Removes all blocks but those in a shared store.
+    fn keep_shared_store(&mut self, spec: &WorkerSpec, outcome: &mut Outcome) {
+        let shared = self.tiers.remove_entry(&Tier::External);
+        let before = self.entries() + shared.as_ref().map_or(0, |(_, held)| held.names.len());
+        self.tiers = shared
+            .into_iter()
+            .filter(|_| spec.shared_store.is_some())
+            .collect();
+        outcome.dropped += (before - self.entries()) as u64;
+    }
+
+    fn drop_inherited(&mut self, outcome: &mut Outcome) {
+        if std::mem::take(&mut self.has_inherited) {
+            self.clear(Some(&Tier::External), outcome);
+        }
+        if std::mem::take(&mut self.is_unchecked) && self.tiers.is_empty() {
+            self.size_known = false;
+            self.device_scheme = None;
         }
     }
 }

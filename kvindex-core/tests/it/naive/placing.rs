@@ -47,6 +47,15 @@ impl Applying<'_> {
         if run.is_recovered && !self.stream.missed_events && !self.stream.has_dropped_blocks {
             return;
         }
+        self.stream.is_renamed &= run.is_recovered;
+        if run.tier == Tier::Device && !run.is_recovered {
+            let scheme = Some(run.scheme).filter(|_| !run.local_hashes.is_empty());
+            if self.stream.is_unchecked && scheme.is_some() && scheme != self.stream.device_scheme {
+                self.stream.drop_inherited(self.outcome);
+            }
+            self.stream.is_unchecked = false;
+            self.stream.device_scheme = scheme.or(self.stream.device_scheme);
+        }
         self.stream.size_known |= run.block_size > 0 && !run.is_recovered;
         if run.engine_hashes.is_empty() {
             return;

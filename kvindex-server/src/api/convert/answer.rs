@@ -502,6 +502,10 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
             .source
             .as_ref()
             .and_then(|source| source.replay_endpoint.clone()),
+        snapshot_endpoint: stream
+            .source
+            .as_ref()
+            .and_then(|source| source.snapshot_endpoint.clone()),
         topic: stream.source.map(|source| source.topic).unwrap_or_default(),
         trust: Some(trust(&stream.trust)),
         blocks: stream.blocks as u64,

@@ -26,6 +26,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         dp_rank: stream.dp_rank,
         endpoint: stream.endpoint,
         replay_endpoint: stream.replay_endpoint,
+        snapshot_endpoint: stream.snapshot_endpoint,
         topic: stream.topic,
     };
     let group = |group: v1::KvCacheGroup| RawGroup {
@@ -58,6 +59,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         streams: request.streams.into_iter().map(stream).collect(),
         endpoint: request.endpoint,
         replay_endpoint: request.replay_endpoint,
+        snapshot_endpoint: request.snapshot_endpoint,
         topic: request.topic,
         data_parallel_size: request.data_parallel_size,
         groups: request.groups.into_iter().map(group).collect(),

@@ -3,7 +3,7 @@
 //! Replicas must stay equal, so only a shard's leader selects the blocks to evict there, and
 //! proposes their removal as ordinary log entries. Memory use differs between nodes (tables,
 //! hashes, caps), but the number of index entries does not. So a node above its cap computes how
-//! many index entries each tenant may keep in each shard, and sends each [`ShardLimit`] to that
+//! many index entries each tenant may keep in each shard, and sends each limit to that
 //! shard's leader. A limit that is already met evicts nothing, so repeated and concurrent requests
 //! do not add up.
 //!
@@ -26,13 +26,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use kvindex_core::internal::ShardLimit;
 use kvindex_core::internal::replication::{ReadLevel, ShardCommand};
 use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
 use kvindex_core::{Command, KvIndex};
 
 use crate::cluster::Cluster;
 use crate::cluster::peers::messages::{EvictionRequest, MemberRequest, NodeResponse};
+use crate::cluster::streams::headroom::Headroom;
 use kvindex_core::internal::replication::run_blocking;
 
 /// Interval between two checks of the index's memory use.
@@ -56,6 +56,7 @@ pub(crate) struct EvictionRounds {
     /// Maps each requesting node that was logged within [`LOG_INTERVAL`] to the time of that log
     /// line.
     logged: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
+    pub(crate) headroom: Arc<Headroom>,
 }
 
 impl EvictionRounds {
@@ -80,7 +81,9 @@ impl EvictionRounds {
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
     let cap = cluster.node.index_cap();
+    let headroom = &cluster.evictions.headroom;
     if cap == 0 {
+        headroom.record_size(0, cap);
         return std::future::pending().await;
     }
     let Some(replica) = cluster.replica() else {
@@ -90,9 +93,13 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut warned_at: Option<Instant> = None;
     loop {
         sleep(PERIOD).await;
-        let Some(limits) = run_blocking(|| limits_for_cap(&cluster.node.index(), cap)) else {
+        let bytes = run_blocking(|| cluster.node.index().bytes());
+        headroom.record_size(bytes, cap);
+        if bytes <= cap {
             continue;
-        };
+        }
+        // Aim for 5 % below the cap, so that eviction does not run constantly.
+        let limits = run_blocking(|| cluster.node.index().internal().shard_limits(cap / 20 * 19));
         if limits.is_empty() && warned_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             warned_at = Some(Instant::now());
             run_blocking(|| warn_of_empty_streams(&cluster.node.index(), cap));
@@ -106,15 +113,6 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         });
         join_all(requests).await;
     }
-}
-
-/// Returns the limits of the shards that must evict; `None` if the index takes at most `cap` bytes.
-fn limits_for_cap(index: &KvIndex, cap: usize) -> Option<BTreeMap<u16, ShardLimit>> {
-    if index.bytes() <= cap {
-        return None;
-    }
-    // Aim for 5 % below the cap, so that eviction does not run constantly.
-    Some(index.internal().shard_limits(cap / 20 * 19))
 }
 
 /// Warns that eviction cannot bring the index below its cap, and names the largest tenant.
@@ -166,6 +164,8 @@ pub(crate) async fn handle(
     if status.is_none_or(|status| status.role != Role::Leader) {
         return NodeResponse::NotLeader(None);
     }
+    let entries = cluster.node.entry_count();
+    cluster.evictions.headroom.record_other_cap(entries);
     evict(cluster, replica, request)
         .await
         .map_or_else(NodeResponse::Unsure, |()| NodeResponse::Done)

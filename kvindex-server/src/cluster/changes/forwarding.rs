@@ -17,7 +17,8 @@ use crate::node::{
     ChangeAnswer, IfDifferent, PublishError, Published, RegisterError, Registered, WorkerChange,
     WorkerOrigin, publish_result,
 };
-use kvindex_engines::workers::WorkerDefinition;
+use kvindex_core::internal::Version;
+use kvindex_engines::workers::{EngineField, WorkerDefinition};
 use kvindex_state::DIRECTORY_SHARD;
 use kvindex_state::HostCommand;
 use kvindex_state::{DirectoryAnswer, DirectoryChange};
@@ -120,6 +121,36 @@ impl Cluster {
         decode_answer(&answer)
     }
 
+    /// Returns the cluster's version; `None` before this node is a member.
+    pub(crate) fn version(&self) -> Option<Version> {
+        Some(self.replica()?.internal().version())
+    }
+
+    /// Postpones what needs version 3: snapshot endpoints, which older nodes cannot read, and a change
+    /// of `cleared`, for which they drop the worker's blocks. The configuration file, discovery and the
+    /// poller repeat their definitions when the version has risen, but a caller of the API does not.
+    fn fit_to_version(
+        &self,
+        mut definition: WorkerDefinition,
+        origin: WorkerOrigin,
+    ) -> Result<WorkerDefinition, ClusterError> {
+        if self.version().ok_or(ClusterError::NotJoined)? >= Version::THREE {
+            return Ok(definition);
+        }
+        if origin != WorkerOrigin::Registered {
+            if let Some(known) = self.node.registered_worker(&definition.spec.id) {
+                definition.spec.cleared = known.definition.spec.cleared;
+            }
+        } else if definition.has_snapshots()
+            && !definition.from_engine.contains(&EngineField::Streams)
+        {
+            let reason = "snapshot_endpoint needs cluster version 3; upgrade all nodes first";
+            return Err(ClusterError::Refused(reason.into()));
+        }
+        definition.streams = definition.streams_without_snapshots();
+        Ok(definition)
+    }
+
     /// Registers a worker on every node.
     ///
     /// # Errors
@@ -130,6 +161,7 @@ impl Cluster {
         origin: WorkerOrigin,
         if_different: IfDifferent,
     ) -> Result<Registered, WorkerError> {
+        let definition = self.fit_to_version(definition, origin)?;
         self.node.check_worker_limit(&definition.spec.id, 0)?;
         let worker = definition.spec.id.clone();
         let streams = definition.streams.len();
@@ -168,6 +200,10 @@ impl Cluster {
         before: WorkerDefinition,
         after: WorkerDefinition,
     ) -> Result<(), WorkerError> {
+        let after = self.fit_to_version(after, WorkerOrigin::Discovered)?;
+        if after == before {
+            return Ok(());
+        }
         let claim = HeldClaim::acquire(self, &after).await?;
         let before = Box::new(before);
         let after = Box::new(after);
@@ -353,8 +389,9 @@ impl Cluster {
         if !has_streams || before == after {
             return StreamEffect::None;
         }
+        let version = self.version().unwrap_or(Version::NEWEST);
         match known.zip(after) {
-            Some((known, after)) if known.can_keep_streams(after) => StreamEffect::Update,
+            Some((known, after)) if known.can_keep_streams(after, version) => StreamEffect::Update,
             _ => StreamEffect::Replace(change.worker()),
         }
     }

@@ -5,6 +5,7 @@
 //! entries. [`stalls`] detects entries that are not being applied.
 
 pub(super) mod assignment;
+pub(super) mod headroom;
 pub(super) mod proposer;
 pub(super) mod stalls;
 pub(super) mod subscriptions;

@@ -90,6 +90,16 @@ pub(crate) fn registry(counters: &IngestCounters, streams: &[StreamGauges]) -> R
             &counters.replays_failed,
         ),
         (
+            "engine_snapshots",
+            "Snapshots of an engine's cache that were received completely",
+            &counters.snapshots,
+        ),
+        (
+            "engine_snapshots_failed",
+            "Requests for an engine's snapshot or cursor that timed out, were refused or had an invalid reply",
+            &counters.snapshots_failed,
+        ),
+        (
             "backlog_dropped",
             "Batches dropped to keep the backlog within the ingest budget; lost unless they are replayed",
             &counters.backlog_dropped,

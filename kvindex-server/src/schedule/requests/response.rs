@@ -140,6 +140,7 @@ impl ResponseDraft {
                 0 => stream.block_size,
                 from_match => from_match,
             };
+            described.shows_evictions = stream.shows_evictions;
             described.set_state(api_trust_state(stream.state));
         }
         described

@@ -50,12 +50,21 @@ async fn is_hybrid(node: &TestNode) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hybrid_model_on_sglang_keeps_its_match_and_gets_a_doubt() {
-    for is_mamba in [true, false] {
+    for (has_flag, architecture, is_mamba) in [
+        (true, "Qwen3NextForCausalLM", true),
+        (false, "Lfm2VlForConditionalGeneration", true),
+        (false, "NemotronH_Nano_VL_V2", true),
+        (false, "LlamaForCausalLM", false),
+    ] {
         let engine = ScriptedEngine::start();
         let models = json!({"data": [{"id": "llama", "owned_by": "sglang"}]});
         engine.answer("/v1/models", Json(models));
-        let info = json!({"page_size": 16, "uses_mamba_radix_cache": is_mamba});
+        let info = json!({"page_size": 16, "uses_mamba_radix_cache": has_flag});
         engine.answer("/server_info", Json(info));
+        engine.answer(
+            "/model_info",
+            Json(json!({"architectures": [architecture]})),
+        );
         let node = TestNode::start().await;
         let fields = json!({"engine": "sglang", "hidden_identity": "unused"});
         register(&node, &engine, fields.clone()).await;
@@ -96,4 +105,54 @@ async fn chunk_is_read_from_the_metrics_after_the_first_offloaded_block() {
         Event::removed(&[4]).on("CPU"),
     ]);
     wait_for_match(&node, 32, &[]).await;
+}
+
+async fn wait_for_shown_evictions(node: &TestNode, shows_evictions: bool) {
+    let query = json!({"prompt": {"model": "llama", "token_ids": tokens()}, "lengths": false});
+    wait::until("the match says whether it shows evictions", async || {
+        let (_, answer) = node.post("/v1/match", &query).await;
+        let row = &answer["workers"][0];
+        let found = json!([row["trust"]["state"], row["shows_evictions"]]);
+        wait::equal(found, json!(["live", shows_evictions]))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hits_from_outside_the_device_hide_evictions_unless_a_known_tier_explains_them() {
+    let engine = ScriptedEngine::start();
+    let node = TestNode::start().await;
+    register(&node, &engine, json!({})).await;
+    engine.events().wait_for_subscriber().await;
+    let stored = || Event::stored(&[1], &tokens()[..16]);
+    engine.events().publish(&[stored()]);
+    wait_for_shown_evictions(&node, true).await;
+
+    let mut hits = 0;
+    let mut hit_outside = async || {
+        hits += 16;
+        let counters = format!(
+            "vllm:prompt_tokens_total 900\nvllm:prompt_tokens_cached_total {hits}\n\
+             vllm:external_prefix_cache_hits_total {hits}"
+        );
+        engine.answer("/metrics", counters);
+        wait_for_shown_evictions(&node, false).await;
+    };
+    hit_outside().await;
+    let listed = node.request("GET", "/v1/workers").send().await.json();
+    let problems = listed["workers"][0]["problems"].to_string();
+    assert!(
+        problems.contains("let that tier publish KV events"),
+        "{problems}"
+    );
+
+    for mut explanation in [json!({"role": "decode"}), json!({"shared_store": "nfs"})] {
+        explanation["replace"] = true.into();
+        register(&node, &engine, explanation).await;
+        wait_for_shown_evictions(&node, true).await;
+        register(&node, &engine, json!({"replace": true})).await;
+        hit_outside().await;
+    }
+    engine.events().publish(&[stored().on("CPU")]);
+    wait_for_shown_evictions(&node, true).await;
 }

@@ -16,7 +16,7 @@ from kvindex.v1 import match_pb2 as kvindex_dot_v1_dot_match__pb2
 from kvindex.v1 import workers_pb2 as kvindex_dot_v1_dot_workers__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvindex/v1/ingest.proto\x12\nkvindex.v1\x1a\x16kvindex/v1/match.proto\x1a\x18kvindex/v1/workers.proto\"\xa0\x08\n\x0fRegisterRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\r\n\x05model\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12&\n\x06\x65ngine\x18\x04 \x01(\x0e\x32\x16.kvindex.v1.EngineKind\x12\x1b\n\x0e\x65ngine_version\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x07\x61\x64\x64ress\x18\x06 \x01(\tH\x01\x88\x01\x01\x12!\n\x03pod\x18\x07 \x01(\x0b\x32\x0f.kvindex.v1.PodH\x02\x88\x01\x01\x12\x14\n\x07service\x18\x08 \x01(\tH\x03\x88\x01\x01\x12\x11\n\x04role\x18\t \x01(\tH\x04\x88\x01\x01\x12\x15\n\x08pd_group\x18\n \x01(\tH\x05\x88\x01\x01\x12\x37\n\x06labels\x18\x0b \x03(\x0b\x32\'.kvindex.v1.RegisterRequest.LabelsEntry\x12&\n\x06\x63opies\x18\x0c \x01(\x0e\x32\x16.kvindex.v1.CopyPolicy\x12)\n\ngap_policy\x18\r \x01(\x0e\x32\x15.kvindex.v1.GapPolicy\x12)\n\x07streams\x18\x0e \x03(\x0b\x32\x18.kvindex.v1.StreamSource\x12\x10\n\x08\x65ndpoint\x18\x0f \x01(\t\x12\x17\n\x0freplay_endpoint\x18\x10 \x01(\t\x12\r\n\x05topic\x18\x11 \x01(\t\x12\x1a\n\x12\x64\x61ta_parallel_size\x18\x12 \x01(\r\x12\x0f\n\x07replace\x18\x13 \x01(\x08\x12\x32\n\x0chash_profile\x18\x14 \x01(\x0b\x32\x17.kvindex.v1.HashProfileH\x06\x88\x01\x01\x12(\n\x06groups\x18\x1e \x03(\x0b\x32\x18.kvindex.v1.KvCacheGroup\x12(\n\x07\x63leared\x18\x1f \x01(\x0e\x32\x17.kvindex.v1.ClearPolicy\x12\x33\n\x0fhidden_identity\x18  \x01(\x0e\x32\x1a.kvindex.v1.HiddenIdentity\x12\x15\n\roffload_chunk\x18! \x01(\r\x12*\n\tconnector\x18( \x01(\x0e\x32\x17.kvindex.v1.KvConnector\x12\x16\n\x0e\x62ootstrap_port\x18) \x01(\r\x12\x11\n\tpeer_host\x18* \x01(\t\x12\x11\n\tpeer_port\x18+ \x01(\r\x12\x0f\n\x07weights\x18, \x01(\t\x12\x14\n\x0cshared_store\x18- \x01(\t\x12\x11\n\tby_tenant\x18. \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x11\n\x0f_engine_versionB\n\n\x08_addressB\x06\n\x04_podB\n\n\x08_serviceB\x07\n\x05_roleB\x0b\n\t_pd_groupB\x0f\n\r_hash_profile\"Y\n\x0cStreamSource\x12\x0f\n\x07\x64p_rank\x18\x01 \x01(\r\x12\x10\n\x08\x65ndpoint\x18\x02 \x01(\t\x12\x17\n\x0freplay_endpoint\x18\x03 \x01(\t\x12\r\n\x05topic\x18\x04 \x01(\t\"\x98\x01\n\x10RegisterResponse\x12,\n\x07outcome\x18\x01 \x01(\x0e\x32\x1b.kvindex.v1.RegisterOutcome\x12\x11\n\tworker_id\x18\x02 \x01(\t\x12\x16\n\x0ewithout_events\x18\x03 \x01(\x08\x12+\n\x08problems\x18\x04 \x03(\x0b\x32\x19.kvindex.v1.EngineProblem\"&\n\x11UnregisterRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\"%\n\x12UnregisterResponse\x12\x0f\n\x07removed\x18\x01 \x01(\x08\"!\n\x0c\x43learRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\"\x1f\n\rClearResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\"2\n\x0c\x44rainRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07undrain\x18\x02 \x01(\x08\" \n\rDrainResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\"\x90\x01\n\x0ePublishRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64p_rank\x18\x02 \x01(\r\x12\x12\n\ngeneration\x18\x03 \x01(\x04\x12\x0b\n\x03seq\x18\x04 \x01(\x04\x12\x0f\n\x07payload\x18\x05 \x01(\x0c\x12(\n\x06\x65vents\x18\x06 \x03(\x0b\x32\x18.kvindex.v1.PublishEvent\"\xc5\x03\n\x0cPublishEvent\x12#\n\x04type\x18\x01 \x01(\x0e\x32\x15.kvindex.v1.EventType\x12\x14\n\x0c\x62lock_hashes\x18\x02 \x03(\x06\x12\x1e\n\x11parent_block_hash\x18\x03 \x01(\x06H\x00\x88\x01\x01\x12\x11\n\ttoken_ids\x18\x04 \x03(\r\x12\x14\n\x0ctoken_ids_le\x18\x05 \x01(\x0c\x12\x12\n\nblock_size\x18\x06 \x01(\r\x12\x0e\n\x06medium\x18\x07 \x01(\t\x12\x16\n\tlora_name\x18\x08 \x01(\tH\x01\x88\x01\x01\x12\x17\n\ncache_salt\x18\t \x01(\tH\x02\x88\x01\x01\x12.\n\nextra_keys\x18\n \x03(\x0b\x32\x1a.kvindex.v1.BlockExtraKeys\x12\x11\n\tgroup_idx\x18\x0b \x01(\r\x12\x1a\n\x12kv_cache_spec_kind\x18\x0c \x01(\t\x12)\n\x1ckv_cache_spec_sliding_window\x18\r \x01(\rH\x03\x88\x01\x01\x42\x14\n\x12_parent_block_hashB\x0c\n\n_lora_nameB\r\n\x0b_cache_saltB\x1f\n\x1d_kv_cache_spec_sliding_window\"4\n\x0e\x42lockExtraKeys\x12\"\n\x04keys\x18\x01 \x03(\x0b\x32\x14.kvindex.v1.ExtraKey\"L\n\x08\x45xtraKey\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x12\n\nidentifier\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\"9\n\x0fPublishResponse\x12\x13\n\x0b\x61pplied_seq\x18\x01 \x01(\x04\x12\x11\n\tduplicate\x18\x02 \x01(\x08*\x90\x01\n\x0fRegisterOutcome\x12 \n\x1cREGISTER_OUTCOME_UNSPECIFIED\x10\x00\x12\x1c\n\x18REGISTER_OUTCOME_CREATED\x10\x01\x12\x1e\n\x1aREGISTER_OUTCOME_UNCHANGED\x10\x02\x12\x1d\n\x19REGISTER_OUTCOME_REPLACED\x10\x03*n\n\tEventType\x12\x1a\n\x16\x45VENT_TYPE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x45VENT_TYPE_STORED\x10\x01\x12\x16\n\x12\x45VENT_TYPE_REMOVED\x10\x02\x12\x16\n\x12\x45VENT_TYPE_CLEARED\x10\x03\x32\xe3\x02\n\rIngestService\x12\x45\n\x08Register\x12\x1b.kvindex.v1.RegisterRequest\x1a\x1c.kvindex.v1.RegisterResponse\x12K\n\nUnregister\x12\x1d.kvindex.v1.UnregisterRequest\x1a\x1e.kvindex.v1.UnregisterResponse\x12<\n\x05\x43lear\x12\x18.kvindex.v1.ClearRequest\x1a\x19.kvindex.v1.ClearResponse\x12<\n\x05\x44rain\x12\x18.kvindex.v1.DrainRequest\x1a\x19.kvindex.v1.DrainResponse\x12\x42\n\x07Publish\x12\x1a.kvindex.v1.PublishRequest\x1a\x1b.kvindex.v1.PublishResponseB%Z#kvindex.io/api/kvindex/v1;kvindexv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvindex/v1/ingest.proto\x12\nkvindex.v1\x1a\x16kvindex/v1/match.proto\x1a\x18kvindex/v1/workers.proto\"\xbb\x08\n\x0fRegisterRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\r\n\x05model\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12&\n\x06\x65ngine\x18\x04 \x01(\x0e\x32\x16.kvindex.v1.EngineKind\x12\x1b\n\x0e\x65ngine_version\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x07\x61\x64\x64ress\x18\x06 \x01(\tH\x01\x88\x01\x01\x12!\n\x03pod\x18\x07 \x01(\x0b\x32\x0f.kvindex.v1.PodH\x02\x88\x01\x01\x12\x14\n\x07service\x18\x08 \x01(\tH\x03\x88\x01\x01\x12\x11\n\x04role\x18\t \x01(\tH\x04\x88\x01\x01\x12\x15\n\x08pd_group\x18\n \x01(\tH\x05\x88\x01\x01\x12\x37\n\x06labels\x18\x0b \x03(\x0b\x32\'.kvindex.v1.RegisterRequest.LabelsEntry\x12&\n\x06\x63opies\x18\x0c \x01(\x0e\x32\x16.kvindex.v1.CopyPolicy\x12)\n\ngap_policy\x18\r \x01(\x0e\x32\x15.kvindex.v1.GapPolicy\x12)\n\x07streams\x18\x0e \x03(\x0b\x32\x18.kvindex.v1.StreamSource\x12\x10\n\x08\x65ndpoint\x18\x0f \x01(\t\x12\x17\n\x0freplay_endpoint\x18\x10 \x01(\t\x12\x19\n\x11snapshot_endpoint\x18\x15 \x01(\t\x12\r\n\x05topic\x18\x11 \x01(\t\x12\x1a\n\x12\x64\x61ta_parallel_size\x18\x12 \x01(\r\x12\x0f\n\x07replace\x18\x13 \x01(\x08\x12\x32\n\x0chash_profile\x18\x14 \x01(\x0b\x32\x17.kvindex.v1.HashProfileH\x06\x88\x01\x01\x12(\n\x06groups\x18\x1e \x03(\x0b\x32\x18.kvindex.v1.KvCacheGroup\x12(\n\x07\x63leared\x18\x1f \x01(\x0e\x32\x17.kvindex.v1.ClearPolicy\x12\x33\n\x0fhidden_identity\x18  \x01(\x0e\x32\x1a.kvindex.v1.HiddenIdentity\x12\x15\n\roffload_chunk\x18! \x01(\r\x12*\n\tconnector\x18( \x01(\x0e\x32\x17.kvindex.v1.KvConnector\x12\x16\n\x0e\x62ootstrap_port\x18) \x01(\r\x12\x11\n\tpeer_host\x18* \x01(\t\x12\x11\n\tpeer_port\x18+ \x01(\r\x12\x0f\n\x07weights\x18, \x01(\t\x12\x14\n\x0cshared_store\x18- \x01(\t\x12\x11\n\tby_tenant\x18. \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x11\n\x0f_engine_versionB\n\n\x08_addressB\x06\n\x04_podB\n\n\x08_serviceB\x07\n\x05_roleB\x0b\n\t_pd_groupB\x0f\n\r_hash_profile\"t\n\x0cStreamSource\x12\x0f\n\x07\x64p_rank\x18\x01 \x01(\r\x12\x10\n\x08\x65ndpoint\x18\x02 \x01(\t\x12\x17\n\x0freplay_endpoint\x18\x03 \x01(\t\x12\r\n\x05topic\x18\x04 \x01(\t\x12\x19\n\x11snapshot_endpoint\x18\x05 \x01(\t\"\x98\x01\n\x10RegisterResponse\x12,\n\x07outcome\x18\x01 \x01(\x0e\x32\x1b.kvindex.v1.RegisterOutcome\x12\x11\n\tworker_id\x18\x02 \x01(\t\x12\x16\n\x0ewithout_events\x18\x03 \x01(\x08\x12+\n\x08problems\x18\x04 \x03(\x0b\x32\x19.kvindex.v1.EngineProblem\"&\n\x11UnregisterRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\"%\n\x12UnregisterResponse\x12\x0f\n\x07removed\x18\x01 \x01(\x08\"!\n\x0c\x43learRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\"\x1f\n\rClearResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\"2\n\x0c\x44rainRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07undrain\x18\x02 \x01(\x08\" \n\rDrainResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\"\x90\x01\n\x0ePublishRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64p_rank\x18\x02 \x01(\r\x12\x12\n\ngeneration\x18\x03 \x01(\x04\x12\x0b\n\x03seq\x18\x04 \x01(\x04\x12\x0f\n\x07payload\x18\x05 \x01(\x0c\x12(\n\x06\x65vents\x18\x06 \x03(\x0b\x32\x18.kvindex.v1.PublishEvent\"\xc5\x03\n\x0cPublishEvent\x12#\n\x04type\x18\x01 \x01(\x0e\x32\x15.kvindex.v1.EventType\x12\x14\n\x0c\x62lock_hashes\x18\x02 \x03(\x06\x12\x1e\n\x11parent_block_hash\x18\x03 \x01(\x06H\x00\x88\x01\x01\x12\x11\n\ttoken_ids\x18\x04 \x03(\r\x12\x14\n\x0ctoken_ids_le\x18\x05 \x01(\x0c\x12\x12\n\nblock_size\x18\x06 \x01(\r\x12\x0e\n\x06medium\x18\x07 \x01(\t\x12\x16\n\tlora_name\x18\x08 \x01(\tH\x01\x88\x01\x01\x12\x17\n\ncache_salt\x18\t \x01(\tH\x02\x88\x01\x01\x12.\n\nextra_keys\x18\n \x03(\x0b\x32\x1a.kvindex.v1.BlockExtraKeys\x12\x11\n\tgroup_idx\x18\x0b \x01(\r\x12\x1a\n\x12kv_cache_spec_kind\x18\x0c \x01(\t\x12)\n\x1ckv_cache_spec_sliding_window\x18\r \x01(\rH\x03\x88\x01\x01\x42\x14\n\x12_parent_block_hashB\x0c\n\n_lora_nameB\r\n\x0b_cache_saltB\x1f\n\x1d_kv_cache_spec_sliding_window\"4\n\x0e\x42lockExtraKeys\x12\"\n\x04keys\x18\x01 \x03(\x0b\x32\x14.kvindex.v1.ExtraKey\"L\n\x08\x45xtraKey\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x12\n\nidentifier\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\"9\n\x0fPublishResponse\x12\x13\n\x0b\x61pplied_seq\x18\x01 \x01(\x04\x12\x11\n\tduplicate\x18\x02 \x01(\x08*\x90\x01\n\x0fRegisterOutcome\x12 \n\x1cREGISTER_OUTCOME_UNSPECIFIED\x10\x00\x12\x1c\n\x18REGISTER_OUTCOME_CREATED\x10\x01\x12\x1e\n\x1aREGISTER_OUTCOME_UNCHANGED\x10\x02\x12\x1d\n\x19REGISTER_OUTCOME_REPLACED\x10\x03*n\n\tEventType\x12\x1a\n\x16\x45VENT_TYPE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x45VENT_TYPE_STORED\x10\x01\x12\x16\n\x12\x45VENT_TYPE_REMOVED\x10\x02\x12\x16\n\x12\x45VENT_TYPE_CLEARED\x10\x03\x32\xe3\x02\n\rIngestService\x12\x45\n\x08Register\x12\x1b.kvindex.v1.RegisterRequest\x1a\x1c.kvindex.v1.RegisterResponse\x12K\n\nUnregister\x12\x1d.kvindex.v1.UnregisterRequest\x1a\x1e.kvindex.v1.UnregisterResponse\x12<\n\x05\x43lear\x12\x18.kvindex.v1.ClearRequest\x1a\x19.kvindex.v1.ClearResponse\x12<\n\x05\x44rain\x12\x18.kvindex.v1.DrainRequest\x1a\x19.kvindex.v1.DrainResponse\x12\x42\n\x07Publish\x12\x1a.kvindex.v1.PublishRequest\x1a\x1b.kvindex.v1.PublishResponseB%Z#kvindex.io/api/kvindex/v1;kvindexv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,40 +26,40 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._serialized_options = b'Z#kvindex.io/api/kvindex/v1;kvindexv1'
   _globals['_REGISTERREQUEST_LABELSENTRY']._options = None
   _globals['_REGISTERREQUEST_LABELSENTRY']._serialized_options = b'8\001'
-  _globals['_REGISTEROUTCOME']._serialized_start=2422
-  _globals['_REGISTEROUTCOME']._serialized_end=2566
-  _globals['_EVENTTYPE']._serialized_start=2568
-  _globals['_EVENTTYPE']._serialized_end=2678
+  _globals['_REGISTEROUTCOME']._serialized_start=2476
+  _globals['_REGISTEROUTCOME']._serialized_end=2620
+  _globals['_EVENTTYPE']._serialized_start=2622
+  _globals['_EVENTTYPE']._serialized_end=2732
   _globals['_REGISTERREQUEST']._serialized_start=90
-  _globals['_REGISTERREQUEST']._serialized_end=1146
-  _globals['_REGISTERREQUEST_LABELSENTRY']._serialized_start=1011
-  _globals['_REGISTERREQUEST_LABELSENTRY']._serialized_end=1056
-  _globals['_STREAMSOURCE']._serialized_start=1148
-  _globals['_STREAMSOURCE']._serialized_end=1237
-  _globals['_REGISTERRESPONSE']._serialized_start=1240
-  _globals['_REGISTERRESPONSE']._serialized_end=1392
-  _globals['_UNREGISTERREQUEST']._serialized_start=1394
-  _globals['_UNREGISTERREQUEST']._serialized_end=1432
-  _globals['_UNREGISTERRESPONSE']._serialized_start=1434
-  _globals['_UNREGISTERRESPONSE']._serialized_end=1471
-  _globals['_CLEARREQUEST']._serialized_start=1473
-  _globals['_CLEARREQUEST']._serialized_end=1506
-  _globals['_CLEARRESPONSE']._serialized_start=1508
-  _globals['_CLEARRESPONSE']._serialized_end=1539
-  _globals['_DRAINREQUEST']._serialized_start=1541
-  _globals['_DRAINREQUEST']._serialized_end=1591
-  _globals['_DRAINRESPONSE']._serialized_start=1593
-  _globals['_DRAINRESPONSE']._serialized_end=1625
-  _globals['_PUBLISHREQUEST']._serialized_start=1628
-  _globals['_PUBLISHREQUEST']._serialized_end=1772
-  _globals['_PUBLISHEVENT']._serialized_start=1775
-  _globals['_PUBLISHEVENT']._serialized_end=2228
-  _globals['_BLOCKEXTRAKEYS']._serialized_start=2230
-  _globals['_BLOCKEXTRAKEYS']._serialized_end=2282
-  _globals['_EXTRAKEY']._serialized_start=2284
-  _globals['_EXTRAKEY']._serialized_end=2360
-  _globals['_PUBLISHRESPONSE']._serialized_start=2362
-  _globals['_PUBLISHRESPONSE']._serialized_end=2419
-  _globals['_INGESTSERVICE']._serialized_start=2681
-  _globals['_INGESTSERVICE']._serialized_end=3036
+  _globals['_REGISTERREQUEST']._serialized_end=1173
+  _globals['_REGISTERREQUEST_LABELSENTRY']._serialized_start=1038
+  _globals['_REGISTERREQUEST_LABELSENTRY']._serialized_end=1083
+  _globals['_STREAMSOURCE']._serialized_start=1175
+  _globals['_STREAMSOURCE']._serialized_end=1291
+  _globals['_REGISTERRESPONSE']._serialized_start=1294
+  _globals['_REGISTERRESPONSE']._serialized_end=1446
+  _globals['_UNREGISTERREQUEST']._serialized_start=1448
+  _globals['_UNREGISTERREQUEST']._serialized_end=1486
+  _globals['_UNREGISTERRESPONSE']._serialized_start=1488
+  _globals['_UNREGISTERRESPONSE']._serialized_end=1525
+  _globals['_CLEARREQUEST']._serialized_start=1527
+  _globals['_CLEARREQUEST']._serialized_end=1560
+  _globals['_CLEARRESPONSE']._serialized_start=1562
+  _globals['_CLEARRESPONSE']._serialized_end=1593
+  _globals['_DRAINREQUEST']._serialized_start=1595
+  _globals['_DRAINREQUEST']._serialized_end=1645
+  _globals['_DRAINRESPONSE']._serialized_start=1647
+  _globals['_DRAINRESPONSE']._serialized_end=1679
+  _globals['_PUBLISHREQUEST']._serialized_start=1682
+  _globals['_PUBLISHREQUEST']._serialized_end=1826
+  _globals['_PUBLISHEVENT']._serialized_start=1829
+  _globals['_PUBLISHEVENT']._serialized_end=2282
+  _globals['_BLOCKEXTRAKEYS']._serialized_start=2284
+  _globals['_BLOCKEXTRAKEYS']._serialized_end=2336
+  _globals['_EXTRAKEY']._serialized_start=2338
+  _globals['_EXTRAKEY']._serialized_end=2414
+  _globals['_PUBLISHRESPONSE']._serialized_start=2416
+  _globals['_PUBLISHRESPONSE']._serialized_end=2473
+  _globals['_INGESTSERVICE']._serialized_start=2735
+  _globals['_INGESTSERVICE']._serialized_end=3090
 # @@protoc_insertion_point(module_scope)

@@ -31,7 +31,7 @@ EVENT_TYPE_REMOVED: EventType
 EVENT_TYPE_CLEARED: EventType
 
 class RegisterRequest(_message.Message):
-    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "endpoint", "replay_endpoint", "topic", "data_parallel_size", "replace", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "connector", "bootstrap_port", "peer_host", "peer_port", "weights", "shared_store", "by_tenant")
+    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "endpoint", "replay_endpoint", "snapshot_endpoint", "topic", "data_parallel_size", "replace", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "connector", "bootstrap_port", "peer_host", "peer_port", "weights", "shared_store", "by_tenant")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +55,7 @@ class RegisterRequest(_message.Message):
     STREAMS_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     DATA_PARALLEL_SIZE_FIELD_NUMBER: _ClassVar[int]
     REPLACE_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +87,7 @@ class RegisterRequest(_message.Message):
     streams: _containers.RepeatedCompositeFieldContainer[StreamSource]
     endpoint: str
     replay_endpoint: str
+    snapshot_endpoint: str
     topic: str
     data_parallel_size: int
     replace: bool
@@ -101,19 +103,21 @@ class RegisterRequest(_message.Message):
     weights: str
     shared_store: str
     by_tenant: bool
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_workers_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_match_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_workers_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_workers_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_workers_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_workers_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_workers_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_workers_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., connector: _Optional[_Union[_workers_pb2.KvConnector, str]] = ..., bootstrap_port: _Optional[int] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., weights: _Optional[str] = ..., shared_store: _Optional[str] = ..., by_tenant: bool = ...) -> None: ...
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_workers_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_match_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_workers_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_workers_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., snapshot_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_workers_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_workers_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_workers_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_workers_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., connector: _Optional[_Union[_workers_pb2.KvConnector, str]] = ..., bootstrap_port: _Optional[int] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., weights: _Optional[str] = ..., shared_store: _Optional[str] = ..., by_tenant: bool = ...) -> None: ...
 
 class StreamSource(_message.Message):
-    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic")
+    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "snapshot_endpoint")
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     dp_rank: int
     endpoint: str
     replay_endpoint: str
     topic: str
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ...) -> None: ...
+    snapshot_endpoint: str
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., snapshot_endpoint: _Optional[str] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
     __slots__ = ("outcome", "worker_id", "without_events", "problems")

@@ -276,7 +276,7 @@ class WaitDecision(_message.Message):
     def __init__(self, number: _Optional[int] = ..., request_id: _Optional[int] = ..., response: _Optional[_Union[ScheduleResponse, _Mapping]] = ...) -> None: ...
 
 class ScheduledEngine(_message.Message):
-    __slots__ = ("worker_id", "dp_rank", "address", "cached_tokens", "backlog_tokens", "device_tokens", "block_size", "state")
+    __slots__ = ("worker_id", "dp_rank", "address", "cached_tokens", "backlog_tokens", "device_tokens", "block_size", "state", "shows_evictions")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -285,6 +285,7 @@ class ScheduledEngine(_message.Message):
     DEVICE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    SHOWS_EVICTIONS_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     dp_rank: int
     address: str
@@ -293,7 +294,8 @@ class ScheduledEngine(_message.Message):
     device_tokens: int
     block_size: int
     state: _match_pb2.TrustState
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_match_pb2.TrustState, str]] = ...) -> None: ...
+    shows_evictions: bool
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_match_pb2.TrustState, str]] = ..., shows_evictions: bool = ...) -> None: ...
 
 class RoutedRequest(_message.Message):
     __slots__ = ("request_id", "model", "tenant", "plan", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences", "unverified")

@@ -433,7 +433,7 @@ class Served(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ..., adapter_paths: _Optional[_Mapping[str, str]] = ..., age_ms: _Optional[int] = ..., metrics_port: _Optional[int] = ..., cache_entries: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
-    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "caches", "connection_failure")
+    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "caches", "connection_failure", "snapshot_endpoint")
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -443,6 +443,7 @@ class WorkerStream(_message.Message):
     HASH_CHECK_FIELD_NUMBER: _ClassVar[int]
     CACHES_FIELD_NUMBER: _ClassVar[int]
     CONNECTION_FAILURE_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     dp_rank: int
     endpoint: str
     replay_endpoint: str
@@ -452,7 +453,8 @@ class WorkerStream(_message.Message):
     hash_check: HashCheck
     caches: _containers.RepeatedCompositeFieldContainer[StreamCache]
     connection_failure: str
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[_match_pb2.Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., caches: _Optional[_Iterable[_Union[StreamCache, _Mapping]]] = ..., connection_failure: _Optional[str] = ...) -> None: ...
+    snapshot_endpoint: str
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[_match_pb2.Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., caches: _Optional[_Iterable[_Union[StreamCache, _Mapping]]] = ..., connection_failure: _Optional[str] = ..., snapshot_endpoint: _Optional[str] = ...) -> None: ...
 
 class StreamCache(_message.Message):
     __slots__ = ("tier", "blocks", "tokens", "capacity_tokens", "eviction_age_ms")

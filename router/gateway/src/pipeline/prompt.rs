@@ -161,7 +161,9 @@ impl PreparedPrompt {
             matched: chosen.device_tokens,
             expected: route.expected_hit(),
             block_size: chosen.block_size,
-            is_exact: history.includes_previous_turn && chosen.state() == v1::TrustState::Live,
+            is_exact: history.includes_previous_turn
+                && chosen.state() == v1::TrustState::Live
+                && chosen.shows_evictions,
         })
     }
 

@@ -22,7 +22,9 @@ from sglang.srt.server_args import PortArgs, prepare_server_args
 from sglang.srt.utils.msgspec_utils import msgspec_to_builtins
 
 from fuzzer.in_sglang import no_gpu, settings
+from fuzzer.in_sglang.outages import LossyPublisher
 from fuzzer.scenario import Scenario
+from fuzzer.trace import Outage
 from fuzzer.traffic import Prompt, Request
 
 STEPS_PER_RETRACTION = 30
@@ -61,7 +63,10 @@ class Engine:
         self._scheduler = scheduler.Scheduler(self._arguments, ports)
 
         self._inputs: list[object] = []
-        self._batches: list[bytes] = []
+        self._batches: list[bytes | Outage] = []
+        has_snapshots = scenario.late_start or scenario.outages
+        self._lossy = LossyPublisher(scenario) if has_snapshots else None
+        self.publisher_id = self._lossy.id if self._lossy else None
         self._running: dict[str, RunningRequest] = {}
         self._unpublished: list[object] = []
         self._has_published = False
@@ -107,10 +112,13 @@ class Engine:
         elif isinstance(output, io_struct.FlushCacheReqOutput) and not output.success:
             raise RuntimeError(f"SGLang has refused a flush: {output}")
 
-    def _publish(self, batch: object) -> None:
-        self._batches.append(msgspec.msgpack.encode(batch))
+    def _publish(self, batch: Any) -> None:
+        if self._lossy:
+            self._batches += self._lossy.publish(batch)
+        else:
+            self._batches.append(msgspec.msgpack.encode(batch))
 
-    def take_batches(self) -> list[bytes]:
+    def take_batches(self) -> list[bytes | Outage]:
         """Returns the payloads that SGLang has published since the last call."""
         batches = self._batches
         self._batches = []
@@ -148,7 +156,7 @@ class Engine:
     def lookup(self, request: RunningRequest) -> tuple[int, int, int, int] | None:
         """Returns the fields of a `Query` that follow its prompt, from the radix tree's own lookup.
 
-        Returns None while events are unpublished.
+        Returns None while events are unpublished, and during an outage.
         """
         prompt = request.prompt
         tree = self._scheduler.tree_cache
@@ -162,7 +170,7 @@ class Engine:
         lookup_end = len(key.page_aligned(tree.page_size))
         found = tree.match_prefix(MatchPrefixParams(key=key))
         self._collect_events()
-        if self._unpublished:
+        if self._unpublished or self._lossy and self._lossy.is_losing:
             return None
         reused = found.device_prefix_len + found.host_hit_length
         return found.device_prefix_len, reused, found.full_kv_hit_length, lookup_end

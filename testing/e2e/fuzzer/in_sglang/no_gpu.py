@@ -15,11 +15,12 @@ from sglang.srt.arg_groups import mamba_hook
 from sglang.srt.layers.logits_processor import LogitsProcessorOutput
 from sglang.srt.managers.tp_worker import TpModelWorker
 from sglang.srt.managers.utils import GenerationBatchResult
-from sglang.srt.mem_cache import kv_cache_builder, l2_transfer
+from sglang.srt.mem_cache import l2_transfer, tree_cache_builder
 from sglang.srt.mem_cache.pool_host import base as host_pool
 from sglang.srt.mem_cache.pool_host import common as host_memory
 from sglang.srt.model_executor.model_runner import ModelRunner
 from sglang.srt.model_executor.model_runner_components import attention_backend_setup
+from sglang.srt.platforms.interface import SRTPlatform
 
 # The size of the machine's memory that SGLang sees. The pools of a scenario take a few megabytes of it.
 MEMORY_BYTES = 64 << 30
@@ -39,8 +40,8 @@ def install() -> None:
 
 def use_eagle_keys() -> None:
     """Gives the radix tree the keys that it has with EAGLE or MTP. No drafter runs."""
-    parameters = kv_cache_builder.CacheInitParams
-    kv_cache_builder.CacheInitParams = lambda **fields: parameters(
+    parameters = tree_cache_builder.CacheInitParams
+    tree_cache_builder.CacheInitParams = lambda **fields: parameters(
         **fields | {"is_eagle": True}
     )
 
@@ -66,6 +67,7 @@ def replace_mamba_kernels() -> None:
     """SGLang has these kernels only for accelerators, and would otherwise choose a simpler cache."""
     attention_backend_setup.attn_backend_wrapper = lambda _runner, backend: backend
     mamba_hook._platform_supports_mamba_cache_extra_buffer = lambda: True
+    SRTPlatform.supports_linear_attn_extra_buffer = lambda *_: True
 
 
 class FinishedEvent:

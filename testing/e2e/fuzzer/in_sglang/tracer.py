@@ -48,7 +48,8 @@ def trace_scenario(scenario: Scenario, model: str, folder: Path) -> Trace:
     signal.alarm(TIMEOUT_SECONDS)
     try:
         engine = Engine(scenario, folder, model)
-        return Trace(Tracer(scenario, engine).run(), routes=engine.routes())
+        steps = Tracer(scenario, engine).run()
+        return Trace(steps, routes=engine.routes(), publisher_id=engine.publisher_id)
     except Exception:
         return Trace([], engine_error=traceback.format_exc(limit=-3))
 

@@ -52,8 +52,8 @@ pub(in crate::pipeline) struct HistoryMatch {
     /// engine, even if their ids are wrong.
     pub(in crate::pipeline) expected: u64,
     pub(in crate::pipeline) block_size: u32,
-    /// Whether right ids would have predicted the engine's hit: its stream is `live`, and the query
-    /// includes the previous turn. An older turn may be gone while a later one is cached, because a
+    /// Whether right ids would have predicted the engine's hit: its stream is `live` and shows all
+    /// tiers, and the query includes the previous turn. An older turn may be gone while a later one is cached, because a
     /// hybrid model keeps only its latest states, and a template may rewrite earlier turns.
     pub(in crate::pipeline) is_exact: bool,
 }
