@@ -73,24 +73,24 @@ def assert_equals_engine(node, cached):
         assert set(matched.values()) <= {PROMPT_TOKENS // 2}
 
 
-def test_a_late_node_finds_the_port_and_equals_the_engine(engine, record_property):
+def test_a_late_node_finds_the_port_and_equals_the_engine(engine, record):
     cached = fill(engine)
     node = Node()
     engine.register(node)
     began = time.monotonic()
     until("all ranks are live", lambda: is_live(node))
-    record_property("seconds", round(time.monotonic() - began, 2))
+    record(f"live after {time.monotonic() - began:.2f} s")
     assert_equals_engine(node, cached)
-    assert "snapshot_endpoint" not in node.command("doctor", check=False)
+    assert "snapshot_endpoint" not in node.command("doctor", check=False).stdout
 
 
-def test_three_late_nodes_equal_the_engine_and_each_other(engine, record_property):
+def test_three_late_nodes_equal_the_engine_and_each_other(engine, record):
     cached = fill(engine)
     nodes = start_cluster()
     engine.register(nodes[0])
     began = time.monotonic()
     until("all nodes are live", lambda: all(map(is_live, nodes)))
-    record_property("seconds", round(time.monotonic() - began, 2))
+    record(f"live after {time.monotonic() - began:.2f} s")
     for node in nodes:
         assert_equals_engine(node, cached)
 

@@ -164,3 +164,15 @@ async fn stream_is_interrupted_only_if_it_cannot_be_kept_and_always_gets_the_cha
     let expected = "copies engine gap_policy groups hash_profile model streams tenant";
     assert_eq!(reopening, expected.split(' ').map(str::to_owned).collect());
 }
+
+/// A worker that is registered in an older version loses the fields that this version lacks.
+#[tokio::test(start_paused = true)]
+async fn new_cluster_begins_with_the_newest_version() {
+    let rig = Arc::new(Rig::default());
+    let nodes = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
+    while nodes[0].directory().is_empty() {
+        sleep(SECOND / 1000).await;
+    }
+    let newest = kvindex_core::internal::Version::NEWEST;
+    assert_eq!(nodes[0].directory().version(), Some(newest));
+}

@@ -14,12 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvindex_core::internal::Version;
 use kvindex_core::internal::replication::Versions;
-use kvindex_core::replication::Role;
+use kvindex_core::replication::{NodeId, Role};
 
 use crate::cluster::Cluster;
 use kvindex_state::DIRECTORY_SHARD;
-use kvindex_state::DirectoryChange;
+use kvindex_state::{DirectoryChange, KnownNode};
 
 /// Interval between two checks for a possible upgrade.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -50,17 +51,22 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 /// version is newer than the current one.
 async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
     let directory = cluster.directory();
-    let handshakes = join_all(
-        directory
-            .nodes()
-            .map(|(node, known)| cluster.fetch_handshake(node, &known.address.peer)),
-    )
-    .await;
-    let newest = handshakes
-        .into_iter()
-        .map(|handshake| Some(handshake?.versions.newest));
-    // `None` is less than any version, so one member that did not respond prevents the upgrade.
-    let version = newest.min().flatten()?;
+    let version = newest_common_version(cluster, directory.nodes().collect()).await?;
     let nodes = directory.nodes().map(|(node, _)| node).collect();
     (Some(version) > directory.version()).then_some(DirectoryChange::Upgrade { version, nodes })
+}
+
+/// Returns the newest version that all of `nodes` support; `None` if one does not respond.
+pub(crate) async fn newest_common_version(
+    cluster: &Cluster,
+    nodes: Vec<(NodeId, &KnownNode)>,
+) -> Option<Version> {
+    let mut questions = Vec::new();
+    for (node, known) in nodes {
+        questions.push(cluster.fetch_handshake(node, &known.address.peer));
+    }
+    let handshakes = join_all(questions).await.into_iter();
+    let newest = handshakes.map(|handshake| Some(handshake?.versions.newest));
+    // `None` is less than any version.
+    newest.min().flatten()
 }

@@ -29,6 +29,7 @@ use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, NodeIdentity, Re
 use super::{commands, former_members, reconcile};
 use crate::cluster::Cluster;
 use crate::cluster::changes::forwarding::ClusterError;
+use crate::cluster::changes::upgrade::newest_common_version;
 use crate::cluster::peers::addresses;
 use crate::cluster::peers::messages::{
     BootstrapPlan, CommandProgress, Handshake, MemberRequest, NodeRequest, NodeResponse,
@@ -379,12 +380,10 @@ impl Cluster {
             tracing::warn!(%error, "first election failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        // Other founders may be older. The version rises once all of them have responded.
-        let version = if nodes.len() == 1 {
-            Versions::OWN.newest
-        } else {
-            Versions::OWN.oldest
-        };
+        // A founder that does not respond may be older. The version then rises later.
+        let founders = nodes.iter().map(|(id, known)| (*id, known)).collect();
+        let version = newest_common_version(self, founders).await;
+        let version = version.unwrap_or(Versions::OWN.oldest);
         let change = DirectoryChange::Found { nodes, version };
         while let Err(error) = self.change_directory(change.clone()).await {
             tracing::debug!(%error, "writing the directory failed; retrying");
