@@ -10,8 +10,9 @@ from rig import processes, tools, web
 from rig.processes import ports, until
 from rig.publisher import BLOCK_SIZE
 
-# PyPI has only a placeholder of `aisimulate`. Dynamo needs it only for an experimental model of prefill times.
-DYNAMO = tools.Tool("dynamo", wheels=("ai-dynamo==1.6.1",), without=("aisimulate",))
+# This package has the indexer, and is released before `ai-dynamo`, whose `dynamo.indexer` only calls it.
+DYNAMO = tools.Tool("dynamo-runtime", wheels=("ai-dynamo-runtime==1.8.0",))
+RUN_INDEXER = "import sys, dynamo.llm; dynamo.llm.run_kv_indexer(sys.argv[1:])"
 MODEL = "m"
 VLLM_VERSION = "0.35.0"
 
@@ -43,7 +44,7 @@ class DynamoIndexer:
     def __init__(self, publisher):
         port = next(ports)
         self.address = f"127.0.0.1:{port}"
-        command = sys.executable, "-m", "dynamo.indexer", "--port", port
+        command = sys.executable, "-c", RUN_INDEXER, "--port", port
         env = {"PYTHONPATH": DYNAMO.folder}
         self.process = processes.start("dynamo", *command, env=env)
         until("Dynamo serves", self._is_healthy, process=self.process)

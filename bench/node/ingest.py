@@ -7,6 +7,9 @@ Fails if a node loses a block. `README.md` explains the tables.
 """
 
 import argparse
+import functools
+import http.client
+import json
 import os
 import random
 import statistics
@@ -17,6 +20,7 @@ from pathlib import Path
 
 from bench.node.dynamo import (
     DYNAMO,
+    MODEL,
     DynamoIndexer,
     batch,
     matched_tokens,
@@ -29,8 +33,6 @@ from rig.node import Node, start_cluster
 from rig.processes import cpu_seconds, until
 from rig.publisher import BLOCK_SIZE, Publisher
 
-# An engine publishes one batch for each step.
-BATCHES_PER_S = 30
 # In each step, this many of an engine's running requests fill a block.
 RUNNING_REQUESTS = 8
 DECODE_BLOCKS = 2
@@ -39,11 +41,14 @@ PREFILL_BLOCKS = 256
 CONVERSATION_BLOCKS = 512
 CACHE_BLOCKS = 1024
 BUSIEST = "cores of the busiest node"
-LAYOUTS = {"one node": lambda: [Node()], "three nodes": start_cluster}
+LAYOUTS = {"one node": lambda *flags: [Node(*flags)], "three nodes": start_cluster}
+# The engines, and the batches that each sends a second. An engine publishes one batch for each step.
+FLEETS = [(8, 30), (8, 100), (8, 200), (64, 30)]
 # Three nodes and Dynamo saturate two cores at about 200 engines.
-CASES = [(layout, engines) for engines in (8, 64) for layout in LAYOUTS] + [
-    ("one node", 256)
-]
+CASES = [(layout, *fleet) for fleet in FLEETS for layout in LAYOUTS]
+CASES += [("one node", 256, 30)]
+# The blocks of the two events whose delay is measured.
+PROBES = {"prompt": 64, "block": 1}
 
 dice = random.Random(1)
 TOKENS = [dice.randrange(130_000) for _ in range(4 * CONVERSATION_BLOCKS * BLOCK_SIZE)]
@@ -59,11 +64,11 @@ class Engine:
         self._running = [[] for _ in range(RUNNING_REQUESTS + 1)]
         self._finished = deque()
 
-    def step(self):
+    def step(self, pace):
         events = []
         for slot in dice.sample(range(RUNNING_REQUESTS), DECODE_BLOCKS):
             events += self._extend(slot, 1)
-        if dice.randrange(BATCHES_PER_S) == 0:
+        if dice.randrange(pace) == 0:
             events += self._extend(RUNNING_REQUESTS, PREFILL_BLOCKS)
         return batch(events)
 
@@ -105,10 +110,11 @@ class Engine:
 
 
 class Fleet:
-    """Engines that publish at random times."""
+    """Engines that publish at random times, each `pace` batches a second."""
 
-    def __init__(self, publisher):
+    def __init__(self, publisher, pace):
         self.publisher = publisher
+        self.pace = pace
         self.engines = [Engine() for _ in range(publisher.engines)]
 
     def fill(self):
@@ -120,19 +126,16 @@ class Fleet:
         """Returns batches with their times. They are made beforehand, so that sending them takes little CPU time."""
         batches = []
         due = 0
-        while (
-            due := due + dice.expovariate(BATCHES_PER_S * len(self.engines))
-        ) < seconds:
+        while (due := due + dice.expovariate(self.pace * len(self.engines))) < seconds:
             number = dice.randrange(len(self.engines))
-            batches.append((due, number, self.engines[number].step()))
+            batches.append((due, number, self.engines[number].step(self.pace)))
         return batches
 
-    def play(self, batches, between=lambda: None):
+    def play(self, batches, wait=time.sleep):
         began = time.monotonic()
         for due, number, payload in batches:
             if (early := began + due - time.monotonic()) > 0:
-                time.sleep(early)
-                between()
+                wait(early)
             self.publisher.send_payload(number, payload)
 
     def until_indexed(self, nodes):
@@ -147,35 +150,49 @@ class Fleet:
 
 
 class VisibilityProbe:
-    """One more engine, which stores a block now and then. Each delay includes a query, and the wait between two."""
+    """Lets a busy engine store a new prompt or a single block, and repeats Dynamo's `/query` until it is found.
 
-    POLL_S = 0.003
+    A delay includes one query. The pause between two queries grows with the delay, so that it adds at most an eighth.
+    """
 
-    def __init__(self, publisher, nodes):
-        self.delays = []
+    def __init__(self, publisher, servers):
+        self.delays = {name: [] for name in PROBES}
         self._publisher = publisher
-        self._nodes = nodes
-        self._sent_at = None
+        self._connections = [http.client.HTTPConnection(it.address) for it in servers]
+        self._pauses = self._run()
         self._next_at = 0
 
-    def advance(self):
-        if time.monotonic() < self._next_at:
-            return
-        number = len(self.delays)
-        tokens = BLOCK_SIZE * [number]
-        pause = self.POLL_S
-        if self._sent_at is None:
-            self._publisher.send(0, stored([number + 1], None, tokens))
-            self._sent_at = time.monotonic()
-        elif self._matches(self._nodes[number % len(self._nodes)], tokens):
-            self.delays.append(time.monotonic() - self._sent_at)
-            self._sent_at = None
-            pause = dice.uniform(0, 0.1)
-        self._next_at = time.monotonic() + pause
+    def wait(self, seconds):
+        """Probes for this long."""
+        end = time.monotonic() + seconds
+        while (now := time.monotonic()) < end:
+            if now < self._next_at:
+                time.sleep(min(self._next_at, end) - now)
+            else:
+                self._next_at = next(self._pauses) + time.monotonic()
 
-    def _matches(self, node, tokens):
-        rows = node.match("probe", tokens, skip_hits=True)
-        return any(row["matched_tokens"] for row in rows)
+    def _run(self):
+        """Yields the seconds to pause."""
+        while True:
+            for name, blocks in PROBES.items():
+                tokens = dice.sample(TOKENS, blocks * BLOCK_SIZE)
+                hashes = [dice.getrandbits(63) for _ in range(blocks)]
+                payload = batch([stored(hashes, None, tokens)])
+                engine = dice.randrange(self._publisher.engines)
+                connection = dice.choice(self._connections)
+                sent_at = time.monotonic()
+                self._publisher.send_payload(engine, payload)
+                while not self._is_found(connection, tokens[:BLOCK_SIZE]):
+                    yield (time.monotonic() - sent_at) / 8
+                self.delays[name].append(1000 * (time.monotonic() - sent_at))
+                yield dice.uniform(0.005, 0.05)
+
+    def _is_found(self, connection, tokens):
+        query = json.dumps({"model_name": MODEL, "token_ids": tokens}).encode()
+        headers = {"content-type": "application/json"}
+        connection.request("POST", "/query", query, headers)
+        matches = json.load(connection.getresponse())["instances"].values()
+        return any(match["longest_matched"] for match in matches)
 
 
 def cores_of(servers, work):
@@ -191,22 +208,31 @@ def cores_of(servers, work):
     return [each / seconds for each in used], seconds
 
 
-def visible_after_ms(fleet, nodes, seconds):
-    """Returns the median and the 95th percentile of the time until a query finds a new block, beside the fleet's load."""
-    with Publisher(1) as publisher:
-        worker = {
-            "worker_id": "probe",
-            "model": "probe",
-            "endpoint": publisher.endpoint(0),
+def visible_after_ms(fleet, servers, seconds):
+    """Returns the medians and the 95th percentiles of the time until a query finds an event, beside the fleet's load."""
+    probe = VisibilityProbe(fleet.publisher, servers)
+    while min(map(len, probe.delays.values())) < 100:
+        fleet.play(fleet.prepare(seconds / 4), probe.wait)
+    figures = {}
+    for name, delays in probe.delays.items():
+        twentieths = statistics.quantiles(delays, n=20)
+        figures |= {
+            f"{name}, median ms": twentieths[9],
+            f"{name}, p95 ms": twentieths[18],
         }
-        nodes[0].change("/v1/workers", worker)
-        time.sleep(2)
-        probe = VisibilityProbe(publisher, nodes)
-        fleet.play(fleet.prepare(seconds), between=probe.advance)
-    if len(probe.delays) < 20:
-        return None, None
-    twentieths = statistics.quantiles(probe.delays, n=20)
-    return 1000 * twentieths[9], 1000 * twentieths[18]
+    return figures
+
+
+@functools.cache
+def visible_at_dynamo_ms(engines, pace, seconds):
+    """Measures Dynamo alone, because the nodes would compete with it for the cores at each event."""
+    with processes.scope("bench-paced-ingest"), Publisher(engines) as publisher:
+        dynamo = DynamoIndexer(publisher)
+        time.sleep(3)
+        fleet = Fleet(publisher, pace)
+        fleet.fill()
+        check_indexed_by(dynamo, fleet)
+        return visible_after_ms(fleet, [dynamo], seconds)
 
 
 def sample_load(fleet, nodes, dynamo, seconds):
@@ -230,15 +256,16 @@ def sample_load(fleet, nodes, dynamo, seconds):
     }
 
 
-def measure(layout, engines, seconds, rounds):
-    print(f"{layout}, {engines} engines", file=sys.stderr)
+def measure(layout, engines, pace, seconds, rounds):
+    print(f"{layout}, {engines} engines at {pace}", file=sys.stderr)
+    theirs = visible_at_dynamo_ms(engines, pace, seconds)
     with processes.scope("bench-paced-ingest"), Publisher(engines) as publisher:
-        nodes = LAYOUTS[layout]()
+        nodes = LAYOUTS[layout]("--compat-dialects", "dynamo")
         dynamo = DynamoIndexer(publisher)
         register_engines(nodes[0], publisher)
         # Until all servers have subscribed.
         time.sleep(3)
-        fleet = Fleet(publisher)
+        fleet = Fleet(publisher, pace)
         fleet.fill()
         fleet.until_indexed(nodes)
 
@@ -247,7 +274,7 @@ def measure(layout, engines, seconds, rounds):
 
         check_indexed_by(dynamo, fleet)
         processes.kill(dynamo.process)
-        median, slow = visible_after_ms(fleet, nodes, seconds)
+        ours = visible_after_ms(fleet, nodes, seconds)
     medians = {
         column: statistics.median(sample[column] for sample in samples)
         for column in samples[0]
@@ -256,11 +283,13 @@ def measure(layout, engines, seconds, rounds):
     return {
         "nodes": layout,
         "engines": engines,
+        "pace": pace,
         **medians,
         "÷ Dynamo (min)": min(ratios),
         "÷ Dynamo (max)": max(ratios),
-        "visible after, median ms": median,
-        "visible after, p95 ms": slow,
+        **ours,
+        **{f"Dynamo's {column}": delay for column, delay in theirs.items()},
+        "prompt ÷ Dynamo": ours["prompt, median ms"] / theirs["prompt, median ms"],
     }
 
 
@@ -298,8 +327,8 @@ def main():
     small_fleets = [
         {
             "nodes": layout,
-            "cores for 8 engines ÷ 64": rows[layout, 8][BUSIEST]
-            / rows[layout, 64][BUSIEST],
+            "cores for 8 engines ÷ 64": rows[layout, 8, 30][BUSIEST]
+            / rows[layout, 64, 30][BUSIEST],
         }
         for layout in LAYOUTS
     ]

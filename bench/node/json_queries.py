@@ -33,6 +33,8 @@ ENGINES = 64
 SHARED_TOKENS = 2048
 # The calls in a round, by the prompt's length.
 CALLS = {4096: 500, 100_000: 100}
+# The pauses between two calls. A server that has slept needs more CPU time for a call.
+PAUSES_MS = [0, 1]
 ROUNDS = 5
 
 dice = random.Random(1)
@@ -45,7 +47,7 @@ def publish_prefix(publisher, engine, length):
     publisher.send_payload(engine, batch([stored(hashes, None, TOKENS[:length])]))
 
 
-def cpu_ms_per_call(server, length):
+def cpu_ms_per_call(server, length, pause_ms):
     query = json.dumps({"model_name": MODEL, "token_ids": TOKENS[:length]}).encode()
     connection = http.client.HTTPConnection(server.address)
     before = cpu_seconds(server.process)
@@ -56,19 +58,22 @@ def cpu_ms_per_call(server, length):
         matches = json.load(connection.getresponse())["instances"].values()
         assert len(matches) == ENGINES
         assert max(match["longest_matched"] for match in matches) == length
+        if pause_ms:
+            time.sleep(pause_ms / 1000)
     connection.close()
     return 1000 * (cpu_seconds(server.process) - before) / CALLS[length]
 
 
-def measure(node, dynamo, length):
+def measure(node, dynamo, length, pause_ms):
     ours = []
     theirs = []
     for _ in range(ROUNDS):
-        ours.append(cpu_ms_per_call(node, length))
-        theirs.append(cpu_ms_per_call(dynamo, length))
+        ours.append(cpu_ms_per_call(node, length, pause_ms))
+        theirs.append(cpu_ms_per_call(dynamo, length, pause_ms))
     ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
     return {
         "tokens": length,
+        "pause, ms": pause_ms,
         "kvindex, CPU ms": median(ours),
         "Dynamo, CPU ms": median(theirs),
         "÷ Dynamo": median(ratios),
@@ -95,7 +100,11 @@ def main():
                 "the prompt is indexed",
                 lambda: matched_tokens(server, TOKENS) == len(TOKENS),
             )
-        rows = [measure(node, dynamo, length) for length in CALLS]
+        rows = [
+            measure(node, dynamo, length, pause_ms)
+            for length in CALLS
+            for pause_ms in PAUSES_MS
+        ]
     conditions = {
         "cores": len(os.sched_getaffinity(0)),
         "rounds": ROUNDS,

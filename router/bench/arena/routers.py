@@ -15,7 +15,6 @@ from enum import Enum
 from pathlib import Path
 from typing import ClassVar
 
-from bench.node.dynamo import DYNAMO
 from rig import KVINDEX, gateway, llm_d, processes, tools, web
 from rig.engines import BLOCK_SIZE, MODEL
 from rig.llm_d import plugin
@@ -25,6 +24,8 @@ from rig.processes import ports, until
 
 SMG = tools.Tool("smg", wheels=("smg==1.13.0",))
 VLLM_ROUTER = tools.Tool("vllm-router", wheels=("vllm-router==0.1.17",))
+# PyPI has only a placeholder of `aisimulate`. Dynamo needs it only for an experimental model of prefill times.
+DYNAMO = tools.Tool("dynamo", wheels=("ai-dynamo==1.6.1",), without=("aisimulate",))
 HAPROXY = tools.Tool("haproxy", debian=("haproxy",))
 # The time in which the members of SMG's mesh find each other.
 MESH_SETTLE_SECONDS = 10
