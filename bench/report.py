@@ -157,7 +157,7 @@ def call_us(call, engines, model="plain"):
 
 
 def paced(nodes, engines):
-    wanted = {"nodes": nodes, "engines": engines}
+    wanted = {"nodes": nodes, "engines": engines, "pace": 30}
     return find_row("paced-ingest.json", "paced engines", wanted)
 
 
@@ -206,13 +206,23 @@ def event_rows():
         yield {
             "nodes": row["nodes"],
             "engines": row["engines"],
-            "batches/s": row["batches/s"],
-            "blocks/s": row["blocks/s"],
+            "batches/s of each": row["pace"],
+            "blocks/s of all": row["blocks/s"],
+            "log entries/s": row["log entries/s"],
             BUSIEST: row[BUSIEST],
             "÷ Dynamo's indexer": f"{row['÷ Dynamo']:.2f}",
-            "visible after, median ms": row["visible after, median ms"],
-            "p95 ms": row["visible after, p95 ms"],
         }
+
+
+def delay_rows():
+    for row in rows_of("paced-ingest.json", "paced engines"):
+        delays = {
+            f"{program}{event}, ms": f"{row[f'{program}{event}, median ms']:.1f} ({row[f'{program}{event}, p95 ms']:.1f})"
+            for event in ("prompt", "block")
+            for program in ("", "Dynamo's ")
+        }
+        fleet = {"engines": row["engines"], "batches/s of each": row["pace"]}
+        yield {"nodes": row["nodes"]} | fleet | delays
 
 
 def memory_rows():
@@ -528,6 +538,7 @@ SUMMARY_TABLES = {
     "long prompts": (long_prompt_rows, "long-prompts"),
     "JSON queries": whole_table("json-queries", "queries"),
     "events": (event_rows, "paced-ingest"),
+    "delays": (delay_rows, "paced-ingest"),
     "memory": (memory_rows, "node-cost"),
     "cap": (cap_rows, "node-cost"),
     "overload": whole_table("node-overload", "overload"),
