@@ -76,6 +76,12 @@ pub fn accept_delay(_connection: BorrowedFd<'_>) -> Option<Duration> {
 
 /// Returns `None`.
 #[must_use]
+pub fn receive_silence(_connection: BorrowedFd<'_>) -> Option<Duration> {
+    None
+}
+
+/// Returns `None`.
+#[must_use]
 pub fn accept_queue_len(_listener: BorrowedFd<'_>) -> Option<u32> {
     None
 }

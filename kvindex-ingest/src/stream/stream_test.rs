@@ -607,7 +607,9 @@ async fn stream_is_behind_until_the_kernel_has_no_bytes_and_gets_no_more() {
     // The engine needs a round trip to refill the buffer.
     assert!(lag_after(&rig, 30, false).await > lag);
     assert!(lag_after(&rig, 200, true).await > lag);
-    assert!(lag_after(&rig, 300, false).await < SECOND / 10);
+    // It may also have to repeat a segment.
+    assert!(lag_after(&rig, 300, false).await > lag);
+    assert!(lag_after(&rig, 400, false).await < SECOND / 10);
 }
 
 #[tokio::test(start_paused = true)]
@@ -618,7 +620,7 @@ async fn one_empty_moment_after_a_pause_does_not_end_the_lag() {
     assert!(lag_after(&rig, 20, false).await >= 9 * SECOND);
     assert!(lag_after(&rig, 500, true).await >= 9 * SECOND);
     // Bursts that are read at once are no delay.
-    for has_unread_bytes in [false, true].repeat(10) {
+    for has_unread_bytes in [false, true].repeat(20) {
         lag_after(&rig, 20, has_unread_bytes).await;
     }
     assert!(lag_after(&rig, 10, false).await < SECOND / 10);

@@ -16,7 +16,8 @@ pub use control_group::control_group_limit;
 pub use process::process_usage;
 pub use sock_diag::socket_user;
 pub use socket::{
-    ReadCounter, abort_tcp, accept_delay, accept_queue_len, limit_unsent_bytes, set_ack_timeout,
+    ReadCounter, abort_tcp, accept_delay, accept_queue_len, limit_unsent_bytes, receive_silence,
+    set_ack_timeout,
 };
 pub use threads::{ThreadMemory, threads_named};
 

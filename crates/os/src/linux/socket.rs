@@ -35,6 +35,15 @@ pub fn accept_delay(connection: BorrowedFd<'_>) -> Option<Duration> {
     Some(Duration::from_millis(millis.into()))
 }
 
+/// Returns the time since a TCP connection last received data, to within a kernel tick.
+#[must_use]
+pub fn receive_silence(connection: BorrowedFd<'_>) -> Option<Duration> {
+    const AT: usize = std::mem::offset_of!(libc::tcp_info, tcpi_last_data_recv);
+    let info: [u8; AT + 4] = option(connection, libc::IPPROTO_TCP, libc::TCP_INFO)?;
+    let millis = u32::from_ne_bytes(*info.last_chunk()?);
+    Some(Duration::from_millis(millis.into()))
+}
+
 /// Returns the number of connections that wait to be accepted by a TCP listener.
 #[must_use]
 pub fn accept_queue_len(listener: BorrowedFd<'_>) -> Option<u32> {
