@@ -22,8 +22,8 @@ use super::cost::{Cost, SLOW_BYTE_WORK, expect_encoding};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::node::{
-    ChangeAnswer, FindOptions, IfDifferent, ListedWorker, PublishError, Registered, WorkerChange,
-    WorkerOrigin, check_pushed_stream, query_for_rollup, unix_ms,
+    ChangeAnswer, FindOptions, IfDifferent, ListedWorker, PublishError, Registered, TrustedMatch,
+    WorkerChange, WorkerOrigin, check_pushed_stream, query_for_rollup, unix_ms,
 };
 use crate::pool::PoolLookup;
 use kvindex_engines::workers::WorkerDefinition;
@@ -48,7 +48,7 @@ struct ChargedQuery<'a> {
 
 impl Api {
     /// Answers one query.
-    pub(crate) async fn find(
+    pub(super) async fn find(
         &self,
         caller: &Caller,
         request: &v1::MatchRequest,
@@ -57,7 +57,7 @@ impl Api {
         Ok(self.answer(caller, request, arrived).await?.message())
     }
 
-    /// Like [`find`](Self::find), and samples the query's engine hashes for prefix recovery. The
+    /// Returns the matches of a query, and samples its engine hashes for prefix recovery. The
     /// caller can thereby add invented blocks to its tenant's index, so only SGLang's dialect,
     /// whose router has nothing but hashes, may use this. Such blocks get no position, so they
     /// never lengthen a match by tokens.
@@ -68,7 +68,7 @@ impl Api {
         caller: &Caller,
         mut request: v1::MatchRequest,
         arrived: Arrived,
-    ) -> Result<v1::MatchResponse, ApiError> {
+    ) -> Result<Vec<TrustedMatch>, ApiError> {
         let block_size = {
             let validated = ValidatedQuery::from_match(&request, &self.limits, caller)?;
             self.node
@@ -78,12 +78,11 @@ impl Api {
             prompt.block_size = block_size;
         }
         let request = &request;
-        let found = self.find(caller, request, arrived).await?;
-        let longest = found.workers.first().map_or(0, |best| best.matched_tokens);
+        let found = self.answer(caller, request, arrived).await?.found.workers;
+        let longest = found.first().map_or(0, |best| best.matched.matched_tokens);
         let validated =
             ValidatedQuery::from_match(request, &self.limits, caller)?.resolve_model(&self.node);
-        self.node
-            .offer_engine_hashes(&validated.query(), longest as usize);
+        self.node.offer_engine_hashes(&validated.query(), longest);
         Ok(found)
     }
 
@@ -101,7 +100,8 @@ impl Api {
         Ok(answer?.encode(&self.descriptions))
     }
 
-    async fn answer(
+    /// Answers one query, in the form from which all APIs encode their messages.
+    pub(crate) async fn answer(
         &self,
         caller: &Caller,
         request: &v1::MatchRequest,

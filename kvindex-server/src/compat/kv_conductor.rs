@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 
 use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::dynamo::chain;
-use super::fold::{RankMatch, RankMatches, fold, has_other_block_size};
+use super::fold::{Instances, RankMatch, max_of};
 use super::instances::{RankRegistration, instance_name, parse_engine_kind};
 use super::native_query::QueryResult;
 use super::refusal::Refusal;
-use super::wire::QueryBy;
+use super::wire::{MapOf, QueryBy, RankKey};
 use crate::access::Right;
 use crate::api::{CallKind, CallSpec, DialectCall, RequestContext};
 
@@ -76,17 +76,14 @@ pub(super) struct KvConductorQuery {
     pub(super) prompt: v1::Prompt,
 }
 
-/// The instances with a match, by tenant and name.
-pub(super) type KvConductorAnswer = BTreeMap<String, BTreeMap<String, InstanceBlocks>>;
-
 /// The match of one instance.
 #[derive(Debug, Serialize)]
-pub(super) struct InstanceBlocks {
+struct InstanceBlocks<Ranks> {
     /// Longest match of any rank, in tokens.
     longest_matched: u64,
-    /// The ranks with a match. The keys are strings, also in MessagePack.
+    /// The ranks with a match.
     #[serde(rename = "DP")]
-    ranks: BTreeMap<String, RankBlocks>,
+    ranks: Ranks,
 }
 
 /// The match of one rank. The three block counts cover consecutive parts of the prompt, so each
@@ -100,7 +97,7 @@ struct RankBlocks {
 }
 
 impl RankBlocks {
-    fn from_rank(rank: &RankMatch, block_size: u64) -> Self {
+    fn from_rank(rank: &RankMatch<'_>, block_size: u64) -> Self {
         Self {
             matched_tokens: rank.matched,
             npu_blocks: rank.device / block_size,
@@ -110,16 +107,22 @@ impl RankBlocks {
     }
 }
 
-impl InstanceBlocks {
-    fn from_ranks(ranks: &RankMatches, block_size: u64) -> Self {
-        let blocks = ranks
-            .iter()
-            .map(|(number, rank)| (number.to_string(), RankBlocks::from_rank(rank, block_size)));
-        Self {
-            longest_matched: ranks.values().map(|rank| rank.matched).max().unwrap_or(0),
-            ranks: blocks.collect(),
-        }
-    }
+/// Returns the answer for the instances with a match, which it lists under their tenant.
+pub(super) fn answer(instances: &Instances<'_>, tenant: &str, block_size: u64) -> impl Serialize {
+    let matches = instances.iter().map(move |(name, ranks)| {
+        let blocks = ranks.iter().map(move |rank| {
+            (
+                RankKey(rank.number),
+                RankBlocks::from_rank(rank, block_size),
+            )
+        });
+        let matched = InstanceBlocks {
+            longest_matched: max_of(ranks, |rank| rank.matched),
+            ranks: MapOf(blocks),
+        };
+        (name, matched)
+    });
+    MapOf(std::iter::once((tenant, MapOf(matches))))
 }
 
 impl KvConductorQuery {
@@ -157,13 +160,9 @@ impl KvConductorQuery {
         Ok(Self { prompt })
     }
 
-    /// Runs the query. Returns the workers on which the answer is based, and the answer.
-    pub(super) async fn run(
-        self,
-        ctx: &RequestContext,
-    ) -> Result<(QueryResult, KvConductorAnswer), Refusal> {
+    /// Runs the query, and returns the workers on which the answer is based.
+    pub(super) async fn run(self, ctx: &RequestContext) -> Result<QueryResult, Refusal> {
         let model = self.prompt.model.clone();
-        let block_size = self.prompt.block_size;
         let found = ctx.query(self.prompt).await?;
         if found.is_unknown_model {
             let tenant = &found.tenant;
@@ -171,15 +170,7 @@ impl KvConductorQuery {
                 "no indexer for model={model} tenant={tenant}"
             )));
         }
-        let mut matching = found.workers.clone();
-        matching.retain(|worker| {
-            worker.matched_tokens > 0 && !has_other_block_size(worker, block_size)
-        });
-        let instances = fold(&matching)
-            .into_iter()
-            .map(|(name, ranks)| (name, InstanceBlocks::from_ranks(&ranks, block_size.into())));
-        let answer = [(found.tenant.clone(), instances.collect())].into();
-        Ok((found, answer))
+        Ok(found)
     }
 }
 

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use axum::http::{HeaderMap, HeaderValue};
+use kvindex_core::query::Doubts;
 use kvindex_proto::v1;
 
 use super::refusal::Refusal;
 use crate::access::Right;
 use crate::api::RequestContext;
 use crate::config::ApiLimits;
+use crate::node::{TrustState, TrustedMatch, api_doubt, api_trust_state};
 
 /// Response header with the worst trust state among the workers in an answer. The dialects' bodies
 /// have no field for it.
@@ -22,7 +24,7 @@ pub(super) struct QueryResult {
     /// Tenant of the query.
     pub(super) tenant: String,
     /// Workers in the answer: all workers of the model, unless a dialect filters them.
-    pub(super) workers: Vec<v1::WorkerMatch>,
+    pub(super) workers: Vec<TrustedMatch>,
     /// Whether the model has no workers. An outdated node cannot know that.
     pub(super) is_unknown_model: bool,
 }
@@ -44,17 +46,17 @@ impl RequestContext {
             prompt.token_ids = vec![0];
         }
         let request = v1::MatchRequest::from(prompt).with_all_details();
-        let mut workers = self
+        let answer = self
             .api
-            .find(&self.caller, &request, self.arrived)
-            .await?
-            .workers;
+            .answer(&self.caller, &request, self.arrived)
+            .await?;
+        let mut workers = answer.found.workers;
         let is_outdated = self.api.is_outdated();
         if is_empty || is_outdated {
-            for worker in &mut workers {
-                worker.matched_blocks = 0;
-                worker.matched_tokens = 0;
-                worker.tiers.clear();
+            for TrustedMatch { matched, .. } in &mut workers {
+                matched.matched_blocks = 0;
+                matched.matched_tokens = 0;
+                matched.tiers.clear();
             }
         }
         Ok(QueryResult {
@@ -69,25 +71,20 @@ impl QueryResult {
     /// Returns the headers of the response.
     pub(super) fn headers(&self) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        let states = self
-            .workers
-            .iter()
-            .filter_map(|worker| Some(worker.trust.as_ref()?.state()));
+        let states = self.workers.iter().map(|worker| worker.trust.state);
         let worst = states.max_by_key(|state| match state {
-            v1::TrustState::Unspecified | v1::TrustState::Live => 0,
-            v1::TrustState::Pending => 1,
-            v1::TrustState::Partial => 2,
-            v1::TrustState::Suspect => 3,
+            TrustState::Live => 0,
+            TrustState::Pending => 1,
+            TrustState::Partial => 2,
+            TrustState::Suspect => 3,
         });
-        let word = worst.map(|state| match state {
-            v1::TrustState::Unspecified => v1::TrustState::Live.name(),
-            state => state.name(),
-        });
-        if let Some(word) = word {
+        if let Some(state) = worst {
+            let word = api_trust_state(state).name();
             headers.insert(TRUST_HEADER, HeaderValue::from_static(word));
         }
-        let doubts = self.workers.iter().flat_map(v1::WorkerMatch::doubts);
-        let names: BTreeSet<_> = doubts.map(v1::Doubt::name).collect();
+        let doubts = self.workers.iter().map(|worker| worker.matched.doubts);
+        let doubts = doubts.filter(|it| !it.is_empty()).flat_map(Doubts::iter);
+        let names: BTreeSet<_> = doubts.map(|doubt| api_doubt(doubt).name()).collect();
         if !names.is_empty() {
             let list = names.into_iter().collect::<Vec<_>>().join(", ");
             let value = HeaderValue::try_from(list).expect("the names are ASCII");

@@ -11,6 +11,7 @@
 
 use axum::Router;
 use axum::extract::{Request as HttpRequest, State};
+use kvindex_core::{Tier, WorkerMatch};
 use kvindex_proto::internal::dialects::sglang as wire;
 use kvindex_proto::internal::dialects::sglang::kv_indexer_server::{KvIndexer, KvIndexerServer};
 use kvindex_proto::v1;
@@ -24,6 +25,7 @@ use crate::api::{
     Api, ApiError, CallKind, CallSpec, DialectCall, GRPC, RequestContext, with_message_limits,
 };
 use crate::config::ApiLimits;
+use crate::node::TrustedMatch;
 
 /// Routes of SGLang's indexer API.
 pub(super) const ROUTES: [DialectCall; 4] = [
@@ -53,7 +55,7 @@ const NOT_SERVED: CallSpec = CallSpec::new("sglang_not_served", CallKind::Report
 const URL_LABEL: &str = "kvindex.io/url";
 
 /// Tiers known to SGLang's indexer. A match is truncated where it continues on any other tier.
-const TIERS: [&str; 3] = ["device", "host", "disk"];
+const TIERS: [Tier; 3] = [Tier::Device, Tier::Host, Tier::Disk];
 
 /// Returns the routes of the service. The transport rejects messages above the limit as out of
 /// range, which SGLang's router expects for a prompt that is too long.
@@ -121,7 +123,7 @@ impl KvIndexer for SglangIndexer {
         if self.api.is_outdated() {
             return Ok(Response::new(answer(&[], hashes)));
         }
-        Ok(Response::new(answer(&found.workers, hashes)))
+        Ok(Response::new(answer(&found, hashes)))
     }
 
     async fn match_external_kv(
@@ -187,26 +189,25 @@ fn to_match_request(
 
 /// Converts the result into an answer with one entry per worker URL. If several ranks share a URL,
 /// the one with the longest prefix is used.
-fn answer(workers: &[v1::WorkerMatch], hashes: usize) -> wire::MatchExternalKvPrefixResponse {
+fn answer(workers: &[TrustedMatch], hashes: usize) -> wire::MatchExternalKvPrefixResponse {
     let mut matched: Vec<_> = workers
         .iter()
-        .filter_map(|worker| Some((url(worker)?, (blocks(worker), worker.worker_id.clone()))))
-        .filter(|(_, (blocks, _))| *blocks > 0)
+        .map(|worker| (worker, blocks(&worker.matched)))
+        .filter(|(_, blocks)| *blocks > 0)
         .collect();
     // Sort again, because the native result is sorted by matches that include tiers unknown to
     // SGLang. The sort is stable, so ties keep the native order.
-    matched.sort_by_key(|(_, (blocks, _))| std::cmp::Reverse(*blocks));
+    matched.sort_by_key(|(_, blocks)| std::cmp::Reverse(*blocks));
     let mut seen = HashSet::new();
     let matches: Vec<_> = matched
         .into_iter()
-        .filter(|(url, _)| seen.insert(url.clone()))
-        .map(
-            |(worker_address, (matched_prefix_blocks, worker_id))| wire::ExternalKvPrefixMatch {
-                worker_address,
+        .filter_map(|(worker, matched_prefix_blocks)| {
+            Some(wire::ExternalKvPrefixMatch {
+                worker_address: url(worker).filter(|url| seen.insert(url.clone()))?,
                 matched_prefix_blocks,
-                worker_id,
-            },
-        )
+                worker_id: worker.matched.worker.id.as_str().to_owned(),
+            })
+        })
         .collect();
     wire::MatchExternalKvPrefixResponse {
         best_prefix_blocks: matches.first().map_or(0, |best| best.matched_prefix_blocks),
@@ -220,16 +221,15 @@ fn answer(workers: &[v1::WorkerMatch], hashes: usize) -> wire::MatchExternalKvPr
 }
 
 /// Returns the URL by which SGLang's router identifies the worker.
-fn url(worker: &v1::WorkerMatch) -> Option<String> {
+fn url(found: &TrustedMatch) -> Option<String> {
+    let worker = &found.matched.worker;
+    let address = found.rank_address.as_ref().or(worker.address.as_ref());
     let from_label = worker.labels.get(URL_LABEL).cloned();
-    from_label.or_else(|| Some(format!("http://{}", worker.address.as_ref()?)))
+    from_label.or_else(|| Some(format!("http://{}", address?)))
 }
 
-fn blocks(worker: &v1::WorkerMatch) -> u32 {
-    let known = worker
-        .tiers
-        .iter()
-        .filter(|tier| TIERS.contains(&tier.tier.as_str()));
+fn blocks(worker: &WorkerMatch) -> u32 {
+    let known = worker.tiers.iter().filter(|it| TIERS.contains(&it.tier));
     let longest = known.map(|tier| tier.prefix_blocks).max().unwrap_or(0);
     u32::try_from(longest).unwrap_or(u32::MAX)
 }
@@ -249,39 +249,22 @@ fn status(error: ApiError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn held(address: Option<&str>, dp_rank: u32, tiers: &[(&str, u64)]) -> v1::WorkerMatch {
-        let tier = |(tier, prefix_blocks): &(&str, u64)| v1::TierMatch {
-            tier: (*tier).into(),
-            prefix_blocks: *prefix_blocks,
-            ..v1::TierMatch::default()
-        };
-        v1::WorkerMatch {
-            worker_id: format!("w{dp_rank}"),
-            dp_rank,
-            address: address.map(str::to_owned),
-            tiers: tiers.iter().map(tier).collect(),
-            ..v1::WorkerMatch::default()
-        }
-    }
+    use crate::compat::fold::tests::held;
 
     #[test]
     fn matches_exclude_the_external_pool_and_merge_by_url() {
-        let mut elsewhere = held(None, 4, &[("device", 1)]);
-        elsewhere
-            .labels
-            .insert(URL_LABEL.into(), "https://far/".into());
+        use Tier::{Device, Disk, External, Host};
+        let at = |address: &str, dp_rank, tiers: &[(Tier, usize)]| TrustedMatch {
+            rank_address: Some(address.into()),
+            ..held(dp_rank, ("zone", "a"), tiers)
+        };
         let workers = [
-            held(
-                Some("a:1"),
-                0,
-                &[("device", 1), ("host", 2), ("external", 9)],
-            ),
-            held(Some("b:1"), 1, &[("device", 3)]),
-            held(Some("a:1"), 2, &[("device", 1), ("disk", 4)]),
-            held(Some("c:1"), 3, &[("external", 9)]),
-            elsewhere,
-            held(None, 5, &[("device", 9)]),
+            at("a:1", 0, &[(Device, 1), (Host, 2), (External, 9)]),
+            at("b:1", 1, &[(Device, 3)]),
+            at("a:1", 2, &[(Device, 1), (Disk, 4)]),
+            at("c:1", 3, &[(External, 9)]),
+            held(4, (URL_LABEL, "https://far/"), &[(Device, 1)]),
+            held(5, ("zone", "a"), &[(Device, 9)]),
         ];
         let response = answer(&workers, 9);
         let matches: Vec<_> = response

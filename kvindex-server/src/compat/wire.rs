@@ -6,7 +6,7 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::refusal::Refusal;
 use crate::api::{Api, CallName};
@@ -185,5 +185,28 @@ impl WireFormat {
             response.extensions_mut().insert(CallName(name));
         }
         response
+    }
+}
+
+/// Serializes pairs as a map, without building one.
+#[derive(Debug, Clone)]
+pub(super) struct MapOf<Pairs>(pub(super) Pairs);
+
+impl<K: Serialize, V: Serialize, Pairs> Serialize for MapOf<Pairs>
+where
+    Pairs: Iterator<Item = (K, V)> + Clone,
+{
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.clone())
+    }
+}
+
+/// A rank's number as the key of a map. It is a string also in MessagePack, which allows numbers.
+#[derive(Debug)]
+pub(super) struct RankKey(pub(super) u32);
+
+impl Serialize for RankKey {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
     }
 }

@@ -298,30 +298,31 @@ async fn match_pods(
             pool: levels == Levels::DeviceAndPool,
             ..v1::MatchRequest::from(prompt).with_all_details()
         };
-        async move { api.find(caller, &request, *arrived).await }
+        async move { api.answer(caller, &request, *arrived).await }
     };
     let mut answers = Vec::new();
     for some in models.keys().collect::<Vec<_>>().chunks(CONCURRENT_MODELS) {
         answers.extend(try_join_all(some.iter().copied().map(query)).await?);
     }
     for (answer, hosts) in answers.into_iter().zip(models.into_values()) {
-        let pool = answer.pool.unwrap_or_default();
-        for worker in &answer.workers {
-            let Some(host) = hosts.get(&worker.worker_id) else {
+        for found in &answer.found.workers {
+            let worker = &found.matched;
+            let Some(host) = hosts.get(worker.worker.id.as_str()) else {
                 continue;
             };
-            let in_pool = worker
-                .with_pool_tokens
-                .and_then(|_| match api.dialects().infernex_l3 {
-                    L3Source::Pool => pool.matched_tokens,
-                    L3Source::Segment => pool.hosts.get(&host.lookup_name()).copied(),
-                });
+            let pool = answer.pool.as_ref();
+            let pool = pool.filter(|pool| pool.reachable_tokens(worker).is_some());
+            let content = pool.and_then(|pool| pool.content.as_ref());
+            let in_pool = content.and_then(|content| match api.dialects().infernex_l3 {
+                L3Source::Pool => Some(content.end_from(0)),
+                L3Source::Segment => content.hosts.get(host.lookup_name().as_str()).copied(),
+            });
             let best = pods.entry(host.clone()).or_default();
-            if worker.matched_tokens > best.device {
-                best.device = worker.matched_tokens;
+            if worker.matched_tokens as u64 > best.device {
+                best.device = worker.matched_tokens as u64;
                 best.block_size = worker.block_size;
             }
-            best.pool = best.pool.max(in_pool.unwrap_or(0));
+            best.pool = best.pool.max(in_pool.unwrap_or(0) as u64);
         }
     }
     let pod_match = |host: Option<Host>| host.map_or_else(PodMatch::default, |host| pods[&host]);

@@ -5,55 +5,41 @@
 //! queries, so every JSON answer has both the earlier and the current form.
 
 use serde::Serialize;
-use std::collections::BTreeMap;
 
-use super::MooncakeResult;
-use crate::compat::fold::{RankMatch, RankMatches};
-use crate::compat::wire::WireFormat;
+use crate::compat::fold::{Instances, RankMatch, max_of};
+use crate::compat::wire::{MapOf, RankKey, WireFormat};
 
 /// An answer to a query.
 #[derive(Debug, Serialize)]
-pub(in crate::compat) struct ConductorAnswer {
-    instances: BTreeMap<String, ConductorInstanceMatch>,
+struct ConductorAnswer<Matches, Tenants> {
+    instances: Matches,
     /// The Go conductor's form of the answer: at most one tenant, with its instances by name.
     #[serde(flatten)]
-    by_tenant: BTreeMap<String, BTreeMap<String, TenantInstanceMatch>>,
+    by_tenant: Tenants,
 }
 
 /// Cached tokens of one instance, in the Go conductor's form. Each value is the maximum over its
 /// ranks.
 #[derive(Debug, Serialize)]
-struct TenantInstanceMatch {
+struct TenantInstanceMatch<Tokens> {
     longest_matched: u64,
     #[serde(rename = "GPU")]
     gpu: u64,
     /// Cached tokens by rank. Ranks without a match are omitted, because Motor falls back to load
     /// balancing if none is listed.
     #[serde(rename = "DP")]
-    dp: BTreeMap<String, u64>,
-}
-
-impl From<&ConductorInstanceMatch> for TenantInstanceMatch {
-    fn from(instance: &ConductorInstanceMatch) -> Self {
-        let mut dp = instance.dp.clone();
-        dp.retain(|_, tokens| *tokens > 0);
-        Self {
-            longest_matched: instance.longest_matched,
-            gpu: instance.gpu,
-            dp,
-        }
-    }
+    dp: Tokens,
 }
 
 /// Cached tokens of one instance. Each value is the maximum of its ranks.
 #[derive(Debug, Serialize)]
-struct ConductorInstanceMatch {
+struct ConductorInstanceMatch<Tokens, Ranks> {
     longest_matched: u64,
     gpu: u64,
-    dp: BTreeMap<String, u64>,
+    dp: Tokens,
     cpu: u64,
     disk: u64,
-    rank_matches: BTreeMap<String, ConductorRankMatch>,
+    rank_matches: Ranks,
 }
 
 /// Cached prefix of one rank in tokens: on the device, on device and host, and on all media.
@@ -64,56 +50,48 @@ struct ConductorRankMatch {
     disk: u64,
 }
 
-impl ConductorRankMatch {
-    fn from_rank(rank: &RankMatch) -> Self {
-        Self {
+fn earlier_match(ranks: &[RankMatch<'_>]) -> impl Serialize {
+    let cached = ranks.iter().filter(|rank| rank.device > 0);
+    TenantInstanceMatch {
+        longest_matched: max_of(ranks, |rank| rank.matched),
+        gpu: max_of(ranks, |rank| rank.device),
+        dp: MapOf(cached.map(|rank| (RankKey(rank.number), rank.device))),
+    }
+}
+
+fn current_match(ranks: &[RankMatch<'_>]) -> impl Serialize {
+    let rank_matches = ranks.iter().map(|rank| {
+        let matched = ConductorRankMatch {
             gpu: rank.device,
             cpu: rank.host,
             disk: rank.matched,
-        }
-    }
-}
-
-impl ConductorInstanceMatch {
-    fn from_ranks(ranks: &RankMatches) -> Self {
-        let max_of = |tokens: fn(&RankMatch) -> u64| ranks.values().map(tokens).max().unwrap_or(0);
-        // Keys are strings as in the conductor, although MessagePack also allows numbers.
-        let each = || {
-            ranks
-                .iter()
-                .map(|(number, rank)| (number.to_string(), rank))
         };
-        Self {
-            longest_matched: max_of(|rank| rank.matched),
-            gpu: max_of(|rank| rank.device),
-            dp: each().map(|(number, rank)| (number, rank.device)).collect(),
-            cpu: max_of(|rank| rank.host),
-            disk: max_of(|rank| rank.matched),
-            rank_matches: each()
-                .map(|(number, rank)| (number, ConductorRankMatch::from_rank(rank)))
-                .collect(),
-        }
+        (RankKey(rank.number), matched)
+    });
+    ConductorInstanceMatch {
+        longest_matched: max_of(ranks, |rank| rank.matched),
+        gpu: max_of(ranks, |rank| rank.device),
+        dp: MapOf(ranks.iter().map(|rank| (RankKey(rank.number), rank.device))),
+        cpu: max_of(ranks, |rank| rank.host),
+        disk: max_of(ranks, |rank| rank.matched),
+        rank_matches: MapOf(rank_matches),
     }
 }
 
-impl ConductorAnswer {
-    pub(in crate::compat) fn new(result: MooncakeResult, wire: WireFormat) -> Self {
-        let instances: BTreeMap<_, _> = result
-            .instances
-            .into_iter()
-            .map(|(name, ranks)| (name, ConductorInstanceMatch::from_ranks(&ranks)))
-            .collect();
-        let mut by_tenant = BTreeMap::new();
-        let tenant = result.found.tenant;
-        if !wire.is_msgpack() && !instances.is_empty() && tenant != "instances" {
-            let earlier = instances
-                .iter()
-                .map(|(name, instance)| (name.clone(), instance.into()));
-            by_tenant.insert(tenant, earlier.collect());
-        }
-        Self {
-            instances,
-            by_tenant,
-        }
+pub(in crate::compat) fn answer(
+    instances: &Instances<'_>,
+    tenant: &str,
+    wire: WireFormat,
+) -> impl Serialize {
+    let current = instances
+        .iter()
+        .map(|(name, ranks)| (name, current_match(ranks)));
+    let earlier = instances
+        .iter()
+        .map(|(name, ranks)| (name, earlier_match(ranks)));
+    let has_earlier = !wire.is_msgpack() && !instances.is_empty() && tenant != "instances";
+    ConductorAnswer {
+        instances: MapOf(current),
+        by_tenant: MapOf(has_earlier.then_some((tenant, MapOf(earlier))).into_iter()),
     }
 }

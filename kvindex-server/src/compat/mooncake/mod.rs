@@ -9,7 +9,7 @@ use kvindex_proto::v1;
 use serde::Deserialize;
 
 use super::body::{DialectBody, Numbers, in_range, non_empty};
-use super::fold::{Instances, fold, has_other_block_size, instance};
+use super::fold::{has_other_block_size, instance};
 use super::native_query::QueryResult;
 use super::refusal::Refusal;
 use super::wire::QueryBy;
@@ -90,13 +90,6 @@ pub(super) struct MooncakeQuery {
     instance: Option<String>,
 }
 
-/// Result of a query.
-#[derive(Debug)]
-pub(super) struct MooncakeResult {
-    pub(super) found: QueryResult,
-    pub(super) instances: Instances,
-}
-
 impl MooncakeQuery {
     /// Reads a query by token ids or by rolling sequence hashes, which are the same as kvindex's.
     pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
@@ -131,20 +124,20 @@ impl MooncakeQuery {
         })
     }
 
-    /// Runs the query and groups the result by instance.
-    pub(super) async fn run(self, ctx: &RequestContext) -> Result<MooncakeResult, Refusal> {
+    /// Runs the query, and returns the workers on which the answer is based.
+    pub(super) async fn run(self, ctx: &RequestContext) -> Result<QueryResult, Refusal> {
         let block_size = self.prompt.block_size;
         let instance_filter = self.instance;
         let mut found = ctx.query(self.prompt).await?;
         // The result lists all workers of the model. Drop those with another block size or of
         // another instance.
-        found.workers.retain(|worker| {
+        found.workers.retain(|found| {
+            let worker = &found.matched;
             !has_other_block_size(worker, block_size)
                 && instance_filter
                     .as_ref()
                     .is_none_or(|instance_filter| instance_filter == instance(worker))
         });
-        let instances = fold(&found.workers);
-        Ok(MooncakeResult { found, instances })
+        Ok(found)
     }
 }
