@@ -100,7 +100,7 @@ impl Api {
         Ok(answer?.encode(&self.descriptions))
     }
 
-    /// Answers one query, in the form from which all APIs encode their messages.
+    /// Answers one query. Each API encodes the result in its own format.
     pub(crate) async fn answer(
         &self,
         caller: &Caller,
