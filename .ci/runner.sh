@@ -108,15 +108,15 @@ repeat_errors() {
 report() {
     local name
     local failed=()
+    printf '\n==== results\n%-22s %-6s %7s\n' step result time
+    for name in "$@"; do
+        cat "$results/$name.result"
+    done
     for name in "$@"; do
         if ! grep --quiet ' ok ' "$results/$name.result"; then
             failed+=("$name")
             repeat_errors "$name"
         fi
-    done
-    printf '\n==== results\n%-22s %-6s %7s\n' step result time
-    for name in "$@"; do
-        cat "$results/$name.result"
     done
     grep --text --no-filename --no-messages '^NOT CHECKED' "$results"/*.log
     if [ "${#failed[@]}" -eq 0 ]; then
