@@ -198,6 +198,8 @@ impl<B: Clone> StreamBuffer<B> {
             self.probe.set_verified();
         }
         self.sequencer = None;
+        // The stream may be on standby already, and its task drops the running request.
+        self.probe.cancel();
         self.backlog.rewind();
         self.overdue_since_ms = self.backlog.oldest_ms();
     }

@@ -148,7 +148,7 @@ impl LivenessProbe {
         })
     }
 
-    /// Cancels the probe, because this node leads the stream from now on.
+    /// Cancels the probe, because its request was dropped.
     pub(super) fn cancel(&mut self) {
         self.requested = None;
     }
