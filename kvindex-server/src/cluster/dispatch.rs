@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvindex_core::internal::replication::{
     Envelope, ReceivedRequest, Refusal, ReplyError, decode_response, encode_response,
 };
-use kvindex_core::replication::{Replica, Transport};
+use kvindex_core::replication::{ProposeError, Replica, Transport};
 
 use super::Cluster;
 use super::changes::{eviction, stream_claims};
@@ -84,6 +84,7 @@ async fn handle_member_request(
         MemberRequest::TransferLeadership { shard, to } => {
             match handover::transfer_on_request(cluster, replica, shard, to).await {
                 Ok(()) => NodeResponse::Done,
+                Err(ProposeError::NotLeader { leader, .. }) => NodeResponse::NotLeader(leader),
                 Err(error) => NodeResponse::Refused(error.to_string()),
             }
         }

@@ -47,7 +47,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         }
         tokio::select! {
             biased;
-            () = sleep(PERIOD) => {}
+            () = cluster.node.timer.next(PERIOD) => {}
             () = &mut catching_up => {
                 lease.set_caught_up();
                 tracing::info!("caught up after the freeze");

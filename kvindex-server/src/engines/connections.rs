@@ -11,7 +11,7 @@ use kvindex_engines::workers::WorkerDefinition;
 use kvindex_engines::{ConnectingRequest, EngineAddress};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, key_remedy};
@@ -51,12 +51,10 @@ impl ConnectionOpener {
     /// slow engine does not delay the others.
     pub(crate) async fn run(self) {
         let mut attempts = FuturesUnordered::new();
-        let mut ticks = interval(ORDER_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 Some(()) = attempts.next() => continue,
-                _ = ticks.tick() => {}
+                () = self.node.timer.next(ORDER_INTERVAL) => {}
             }
             for model in self.schedulers.all() {
                 if !model.has_pulling_callers() || !self.schedulers.is_scheduling_node(&model.key) {

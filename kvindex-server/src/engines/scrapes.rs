@@ -36,7 +36,7 @@ use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, ScrapeCost, Sc
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Engines;
 use super::frozen::{FreezeWatch, SignsOfWork};
@@ -150,7 +150,7 @@ impl MetricsReader {
     async fn until_duties_may_change(&self, version: u64) {
         let began = Instant::now();
         loop {
-            sleep(CHANGE_INTERVAL).await;
+            self.node.timer.next(CHANGE_INTERVAL).await;
             if self.node.registry_version() != version || began.elapsed() >= READ_INTERVAL {
                 return;
             }

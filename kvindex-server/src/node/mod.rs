@@ -27,6 +27,7 @@ mod served;
 mod state_observer;
 mod stream_budget;
 mod stream_costs;
+mod timer;
 mod traffic;
 mod transfers;
 mod trust;
@@ -137,6 +138,7 @@ pub struct Node {
     lags: ArcSwap<ShardLags>,
     delays: Delays,
     freezes: AwakeLease,
+    pub(crate) timer: timer::SharedTimer,
 }
 
 impl Node {
@@ -161,6 +163,7 @@ impl Node {
         Self {
             state: Arc::new(State::new(DEFAULT_SHARDS, index_limits)),
             registry_changed: Notify::new(),
+            timer: timer::SharedTimer::new(),
             awaited: AwaitedWorkers::default(),
             configured_labels: RwLock::default(),
             reports: EngineReports::default(),

@@ -202,7 +202,7 @@ impl Schedulers {
     /// returns.
     async fn tick_forever(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(TICK).await;
+            self.node.timer.next(TICK).await;
             for model in self.all() {
                 if self.has_workers(&model.key) {
                     model.tick().await;

@@ -24,7 +24,7 @@ use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use kvindex_core::internal::replication::{ReadLevel, ShardCommand};
 use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
@@ -92,7 +92,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let node = replica.identity().node;
     let mut warned_at: Option<Instant> = None;
     loop {
-        sleep(PERIOD).await;
+        cluster.node.timer.next(PERIOD).await;
         let bytes = run_blocking(|| cluster.node.index().bytes());
         headroom.record_size(bytes, cap);
         if bytes <= cap {

@@ -496,6 +496,10 @@ impl Cluster {
             .await
         {
             Ok(NodeResponse::Done) => Ok(()),
+            Ok(NodeResponse::NotLeader(_)) => Err(ClusterError::NoLeader {
+                shard,
+                reason: format!("{leader} no longer leads it; try again"),
+            }),
             Ok(other) => Err(refused(other.into_reason())),
             Err(error) => Err(ClusterError::UnknownOutcome {
                 reason: error.to_string(),

@@ -162,3 +162,17 @@ async fn elected_node_with_a_new_connection_hands_over_at_once() {
     assert_ne!(cluster.leader(), restarted);
     assert_eq!(cluster.status(0).term, term + 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn transfer_that_reaches_a_former_leader_is_no_success() {
+    let cluster = ThreeNodes::start().await;
+    let leader = cluster.leader();
+    let asked = &cluster.nodes[(leader + 1) % 3];
+    let to = cluster.id((leader + 2) % 3);
+    let replica = asked.replica().unwrap();
+    let result = transfer_on_request(asked, replica, cluster.shard, to).await;
+    assert!(
+        matches!(result, Err(ProposeError::NotLeader { .. })),
+        "{result:?}"
+    );
+}

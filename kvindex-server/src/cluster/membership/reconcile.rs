@@ -58,7 +58,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 async fn update_shard(cluster: &Cluster, replica: &Replica, shard: ShardId) {
     loop {
         let Some(step) = confirmed_step(cluster, replica, shard).await else {
-            sleep(PERIOD).await;
+            cluster.node.timer.next(PERIOD).await;
             continue;
         };
         match step.propose(replica, shard).await {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use kvindex_core::replication::{ShardId, ShardStatus};
 
@@ -41,7 +41,7 @@ impl LogEnds {
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut ends: BTreeMap<ShardId, LogEnds> = BTreeMap::new();
     loop {
-        sleep(PERIOD).await;
+        cluster.node.timer.next(PERIOD).await;
         let mut stalled = BTreeSet::new();
         for status in cluster.status() {
             if ends.entry(status.shard).or_default().is_stalled(&status) {
