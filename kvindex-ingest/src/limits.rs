@@ -78,3 +78,13 @@ pub const MAX_PEERS_OF_BOUND_SOCKET: usize = 8;
 /// libzmq aborts the process (its issue 4364). Only a queue without a limit avoids that. vLLM and
 /// SGLang send no heartbeats.
 pub(crate) const QUEUED_MESSAGES: usize = 8;
+
+/// Capacity of the receive queues of the first streams, in messages. It holds a tick's batches of a
+/// fast engine. It also saves wake-ups, because libzmq's thread is woken whenever half of a queue's
+/// capacity has been read. libzmq can stall if the capacity of a connected socket changes.
+pub(crate) const LONG_QUEUE_MESSAGES: usize = 32;
+
+/// Bytes of the byte budget for each stream with a long queue. With batches of 50 KB, the longer
+/// queues together then take an eighth of the budget.
+pub(crate) const BUDGET_PER_LONG_QUEUE: usize =
+    8 * (LONG_QUEUE_MESSAGES - QUEUED_MESSAGES) * 50_000;

@@ -145,6 +145,12 @@ pub trait CommandSink: Send + Sync + 'static {
         true
     }
 
+    /// Returns true if the commands are sent to other nodes, which makes each proposal dearer.
+    #[doc(hidden)]
+    fn is_replicated(&self) -> bool {
+        false
+    }
+
     /// Returns true if [`position`](Self::position) is up to date. Only a replica of a log needs to
     /// implement it: it returns false while it may lack commands that another process has
     /// committed.

@@ -1,7 +1,8 @@
 //! A stream's task with a scripted link and a paused clock.
 
+use std::collections::HashMap;
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
+use crate::limits::QUEUED_MESSAGES;
 use crate::link::{EarlierMessages, Interest, LinkEvent, LiveMessage, Misdirection, ReplayMessage};
 use crate::{Ingest, IngestConfig, IngestError, Rejected, StreamStatus};
 
@@ -20,12 +22,20 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// An engine's side of all its links.
 #[derive(Default)]
-struct Script {
+pub(super) struct Script {
     /// Number of batches published.
     published: u64,
     live: VecDeque<u64>,
     /// Bytes wait in the kernel.
-    has_unread_bytes: bool,
+    pub(super) has_unread_bytes: bool,
+    /// The time at which the kernel last received bytes.
+    received_at: Option<tokio::time::Instant>,
+    /// The payloads that differ from [`EMPTY_BATCH`], by their numbers.
+    payloads: HashMap<u64, Payload>,
+    /// Whether a read finds no further message after just over half of the queue's capacity, which is
+    /// the fewest with which libzmq's queue can be blocked.
+    pub(super) has_queue: bool,
+    read_in_a_row: usize,
     replayed: VecDeque<ReplayMessage>,
     answers_replays: bool,
     events: Vec<LinkEvent>,
@@ -39,7 +49,7 @@ struct Script {
 }
 
 #[derive(Clone, Default)]
-struct Engine(Arc<Mutex<Script>>);
+pub(super) struct Engine(pub(super) Arc<Mutex<Script>>);
 
 impl Environment for Engine {
     fn open(&self, _: &Subscription) -> Result<Box<dyn EngineLink>, IngestError> {
@@ -86,13 +96,29 @@ impl EngineLink for Engine {
     }
 
     fn next_message(&mut self) -> io::Result<LiveMessage> {
-        if self.0.lock().is_broken {
+        let script = &mut *self.0.lock();
+        if script.is_broken {
             return Err(io::Error::other("a test's error"));
         }
-        let next = self.0.lock().live.pop_front();
-        Ok(next.map_or(LiveMessage::WouldBlock, |seq| {
-            LiveMessage::Batch(seq, EMPTY_BATCH.into())
-        }))
+        let is_queue_empty = script.has_queue && script.read_in_a_row > QUEUED_MESSAGES / 2;
+        let Some(seq) = script.live.pop_front_if(|_| !is_queue_empty) else {
+            script.read_in_a_row = 0;
+            return Ok(LiveMessage::WouldBlock);
+        };
+        script.read_in_a_row += 1;
+        let payload = script.payloads.remove(&seq);
+        Ok(LiveMessage::Batch(
+            seq,
+            payload.unwrap_or(EMPTY_BATCH.into()),
+        ))
+    }
+
+    fn queue_capacity(&self) -> usize {
+        QUEUED_MESSAGES
+    }
+
+    fn silence_ms(&self) -> Option<u64> {
+        Some(self.0.lock().received_at?.elapsed().as_millis() as u64)
     }
 
     fn has_unread_bytes(&self) -> bool {
@@ -135,7 +161,9 @@ impl EngineLink for Engine {
 
 /// An index whose proposals take time, or panic.
 #[derive(Default)]
-struct Sink {
+pub(super) struct Sink {
+    pub(super) proposals: AtomicUsize,
+    pub(super) is_replicated: AtomicBool,
     index: KvIndex,
     delay: Mutex<Duration>,
     panics: AtomicUsize,
@@ -153,6 +181,7 @@ impl CommandSink for Sink {
                 .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
                 .is_ok();
             assert!(!panics, "a test's panic in the sink");
+            self.proposals.fetch_add(1, Relaxed);
             let delay = *self.delay.lock();
             sleep(delay).await;
             self.index.propose(stream, commands).await
@@ -162,18 +191,22 @@ impl CommandSink for Sink {
     fn position(&self, stream: &StreamId) -> Option<Resume> {
         self.index.position(stream)
     }
+
+    fn is_replicated(&self) -> bool {
+        self.is_replicated.load(Relaxed)
+    }
 }
 
-struct Rig {
-    engine: Engine,
-    sink: Arc<Sink>,
-    ingest: Ingest,
-    stream: StreamId,
+pub(super) struct Rig {
+    pub(super) engine: Engine,
+    pub(super) sink: Arc<Sink>,
+    pub(super) ingest: Ingest,
+    pub(super) stream: StreamId,
 }
 
 impl Rig {
     /// Follows an engine that has `buffered` batches for a replay.
-    fn start(buffered: u64, delay: Duration) -> Self {
+    pub(super) fn start(buffered: u64, delay: Duration) -> Self {
         Self::with_replay(Some("replay"), buffered, delay)
     }
 
@@ -210,11 +243,20 @@ impl Rig {
         }
     }
 
-    fn publish(&self) {
+    pub(super) fn publish(&self) {
         let script = &mut *self.engine.0.lock();
         script.live.push_back(script.published);
         script.published += 1;
         script.reader.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Publishes a batch of a little more than `bytes`, whose only event has an unknown type.
+    pub(super) fn publish_padded(&self, bytes: usize) {
+        let mut payload = vec![0x92, 0, 0x91, 0x91];
+        rmp::encode::write_str(&mut payload, &"x".repeat(bytes)).unwrap();
+        let seq = self.engine.0.lock().published;
+        self.engine.0.lock().payloads.insert(seq, payload.into());
+        self.publish();
     }
 
     /// Adds a batch to the running replay.
@@ -234,7 +276,7 @@ impl Rig {
         script.reader.take().into_iter().for_each(Waker::wake);
     }
 
-    fn status(&self) -> StreamStatus {
+    pub(super) fn status(&self) -> StreamStatus {
         self.ingest.status(&self.stream).unwrap()
     }
 
@@ -243,7 +285,7 @@ impl Rig {
     }
 
     /// Asserts that the index has all published batches, in the first generation.
-    fn assert_complete(&self) {
+    pub(super) fn assert_complete(&self) {
         let position = self.sink.position(&self.stream).unwrap();
         let published = self.engine.0.lock().published;
         assert_eq!(
@@ -624,6 +666,36 @@ async fn one_empty_moment_after_a_pause_does_not_end_the_lag() {
         lag_after(&rig, 20, has_unread_bytes).await;
     }
     assert!(lag_after(&rig, 10, false).await < SECOND / 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_after_a_pause_with_a_full_buffer_keeps_the_lag_for_as_long_again() {
+    let rig = Rig::start(1, Duration::ZERO);
+    sleep(SECOND).await;
+    rig.engine.0.lock().received_at = Some(tokio::time::Instant::now());
+    rig.publish_padded(100_000);
+    tokio::time::advance(10 * SECOND).await;
+    sleep(9 * SECOND).await;
+    assert!(rig.status().behind.is_some());
+    sleep(2 * SECOND).await;
+    assert_eq!(rig.status().behind, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_engine_is_verified_on_standby_whenever_the_order_is_repeated() {
+    for repeat_after_ms in (0..2500).step_by(250) {
+        let rig = Rig::start(3, Duration::ZERO);
+        sleep(SECOND).await;
+        assert!(rig.ingest.internal().stand_by(&rig.stream).await);
+        rig.engine.0.lock().answers_replays = false;
+        rig.reconnect();
+        sleep(Duration::from_millis(repeat_after_ms)).await;
+        assert!(rig.ingest.internal().stand_by(&rig.stream).await);
+        rig.engine.0.lock().answers_replays = true;
+        sleep(30 * SECOND).await;
+        let phase = rig.status().phase;
+        assert_eq!(phase, SyncPhase::CaughtUp, "after {repeat_after_ms} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,6 +27,12 @@ impl ContextPool {
         }
     }
 
+    /// Returns the number of streams that have a context.
+    pub(super) fn streams(&self) -> usize {
+        let others = |context| Arc::strong_count(context) - 1;
+        self.all.iter().map(others).sum()
+    }
+
     /// Returns the context for one more stream.
     ///
     /// # Errors

@@ -24,7 +24,9 @@ use tokio::runtime::Handle;
 
 use crate::counters::IngestCounters;
 use crate::error::{IngestError, bind_error_text, catch_panic};
-use crate::limits::MAX_ENDPOINT_BYTES;
+use crate::limits::{
+    BUDGET_PER_LONG_QUEUE, LONG_QUEUE_MESSAGES, MAX_ENDPOINT_BYTES, QUEUED_MESSAGES,
+};
 use crate::link::{EngineLink, Environment};
 use crate::subscription::Subscription;
 use contexts::ContextPool;
@@ -37,6 +39,8 @@ use watchdog::Watchdog;
 pub(crate) struct ZeroMq {
     runtime: Handle,
     contexts: Mutex<ContextPool>,
+    /// Number of streams that get a long queue.
+    long_queues: usize,
 }
 
 impl ZeroMq {
@@ -51,7 +55,17 @@ impl ZeroMq {
         Ok(Self {
             runtime,
             contexts: Mutex::new(ContextPool::new(Watchdog::start(budget, counters)?)),
+            long_queues: budget / BUDGET_PER_LONG_QUEUE,
         })
+    }
+
+    /// Returns the capacity of the receive queue of the stream that has just got its context.
+    fn queue_capacity(&self) -> usize {
+        if self.contexts.lock().streams() <= self.long_queues {
+            LONG_QUEUE_MESSAGES
+        } else {
+            QUEUED_MESSAGES
+        }
     }
 }
 
@@ -83,7 +97,8 @@ impl Environment for ZeroMq {
                     .map_err(|error| bad_endpoint(field, endpoint, error))?;
             }
         }
-        let socket = catch_panic(|| link::open_subscriber(&context, source, &endpoint));
+        let capacity = self.queue_capacity();
+        let socket = catch_panic(|| link::open_subscriber(&context, source, &endpoint, capacity));
         let socket = socket.map_err(IngestError::System)?.map_err(socket_error)?;
         let _runtime = self.runtime.enter();
         let socket = AsyncSocket::new(socket).map_err(IngestError::System)?;

@@ -42,20 +42,12 @@ impl AsyncSocket {
     /// when the memory watchdog's thread has used the socket and may have consumed its signal.
     pub(super) fn has_message(&self, context: &mut Context<'_>) -> bool {
         self.socket.reader.register(context.waker());
-        loop {
-            // Treat an error as readiness, so that the next read reports it.
-            if !self
-                .socket
-                .lock()
-                .get_events()
-                .is_ok_and(|events| !events.contains(zmq::POLLIN))
-            {
-                return true;
-            }
-            if !take_signal(&self.signal, context) {
-                return false;
-            }
+        // Clear the signal first, so that any change after the check signals again.
+        let mut has_signalled = false;
+        while take_signal(&self.signal, context) {
+            has_signalled = true;
         }
+        self.socket.has_message(has_signalled)
     }
 
     /// Returns true if the monitor may have events, which the caller must then take. Otherwise the

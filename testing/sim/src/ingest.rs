@@ -301,6 +301,10 @@ impl CommandSink for ObservedSink {
         self.sink.index()
     }
 
+    fn is_replicated(&self) -> bool {
+        self.sink.is_replicated()
+    }
+
     fn is_fresh(&self, stream: &StreamId) -> bool {
         self.sink.is_fresh(stream)
     }

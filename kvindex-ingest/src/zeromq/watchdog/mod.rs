@@ -41,9 +41,9 @@
 //! - The kernel's socket buffers, each connection's fixed buffers and the batch that is being
 //!   decoded are not counted. The properties of a handshake count once, but libzmq stores them
 //!   twice.
-//! - Each stream queues up to nine batches while its reader is busy. If these exceed the limit
-//!   together, connections of valid engines are closed too. Without a replay socket, that loses
-//!   batches.
+//! - Each stream queues up to nine batches while its reader is busy, and the first streams 33. If
+//!   these exceed the limit together, connections of valid engines are closed too. Without a replay
+//!   socket, that loses batches.
 //! - A publisher that sends ZeroMQ heartbeats can abort the process; see `QUEUED_MESSAGES`.
 //! - libzmq accepts a connection to a bound endpoint before kvindex can count it, so a fast flood
 //!   can exceed the limit on connections for a moment.

@@ -319,7 +319,9 @@ impl StreamAssignment {
         let Ok(empty_entry) = replica.internal().encode(&[]) else {
             return true;
         };
-        let led: BTreeMap<ShardId, u64> = (replica.status().into_iter())
+        let shards = replica.status();
+        proposer.set_has_peers(shards.iter().any(|shard| shard.members.len() > 1));
+        let led: BTreeMap<ShardId, u64> = (shards.into_iter())
             .filter(|status| status.role == Role::Leader)
             .map(|status| (status.shard, status.term))
             .collect();
