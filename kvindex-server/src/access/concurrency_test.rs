@@ -411,13 +411,16 @@ async fn cancelled_query_frees_its_queue_entry_and_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_yields_before_it_runs_at_most_once_a_millisecond() {
+async fn a_query_yields_before_it_runs_once_for_each_millisecond_of_turns() {
     let limiter = ConcurrencyLimiter::new(1);
     let yields = || limiter.turn(&A, within(SECOND)).now_or_never().is_none();
+    advance(SECOND).await;
+    assert!(!yields(), "an idle node has read its sockets");
+    let turn = limiter.turn(&A, within(SECOND)).await;
+    advance(MS).await;
+    drop(turn);
     assert!(yields());
     assert!(!yields());
-    advance(MS).await;
-    assert!(yields());
 }
 
 #[tokio::test]

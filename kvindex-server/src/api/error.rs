@@ -225,6 +225,14 @@ pub(crate) struct ErrorBody {
     error: v1::Error,
 }
 
+impl ApiError {
+    /// Returns the body of the error's HTTP response.
+    pub(super) fn to_json(&self) -> String {
+        let error = self.to_message();
+        serde_json::json!(ErrorBody { error }).to_string()
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = self.kind.http_status();

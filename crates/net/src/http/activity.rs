@@ -24,6 +24,14 @@ pub(super) enum ConnectionUse {
     Busy,
 }
 
+/// How far a connection's first call has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FirstCall {
+    Awaited,
+    Open,
+    Ended,
+}
+
 /// The state of one connection, shared by its task, its calls and the limiter.
 #[derive(Debug)]
 pub(super) struct Activity {
@@ -41,6 +49,7 @@ struct OpenCalls {
     received: usize,
     /// When the connection was accepted, or a call last began or ended.
     changed_at: Instant,
+    first: FirstCall,
 }
 
 impl Activity {
@@ -51,6 +60,7 @@ impl Activity {
             calls: Mutex::new(OpenCalls {
                 received: 0,
                 changed_at: Instant::now(),
+                first: FirstCall::Awaited,
             }),
             eviction: Notify::new(),
         }
@@ -70,6 +80,10 @@ impl Activity {
 
     pub(super) fn has_trusted_user(&self) -> bool {
         self.has_trusted_user.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn first_call(&self) -> FirstCall {
+        self.calls.lock().first
     }
 
     pub(super) fn current_use(&self) -> ConnectionUse {
@@ -103,7 +117,10 @@ pub(super) struct OpenCall {
 
 impl OpenCall {
     pub(super) fn begin(activity: Arc<Activity>) -> Arc<Self> {
-        activity.calls.lock().changed_at = Instant::now();
+        let mut calls = activity.calls.lock();
+        calls.changed_at = Instant::now();
+        calls.first = calls.first.max(FirstCall::Open);
+        drop(calls);
         Arc::new(Self {
             activity,
             is_received: AtomicBool::new(false),
@@ -122,6 +139,7 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let mut calls = self.activity.calls.lock();
         calls.changed_at = Instant::now();
+        calls.first = FirstCall::Ended;
         if *self.is_received.get_mut() {
             calls.received -= 1;
         }

@@ -19,10 +19,9 @@
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -201,9 +200,9 @@ impl ConnectionLimiter {
     /// must be held until the socket is closed.
     pub(crate) async fn admit(
         &self,
-        stream: &TcpStream,
+        stream: BorrowedFd<'_>,
         from: IpAddr,
-        listener: &TcpListener,
+        listener: BorrowedFd<'_>,
     ) -> Option<(ConnectionPermit, OwnedSemaphorePermit)> {
         let descriptor = Arc::clone(&self.descriptors).acquire_owned().await.ok()?;
         if self.is_stale(stream, listener) {
@@ -217,12 +216,12 @@ impl ConnectionLimiter {
         self.metrics.accept_failed(self.listener);
     }
 
-    fn is_stale(&self, stream: &TcpStream, listener: &TcpListener) -> bool {
+    fn is_stale(&self, stream: BorrowedFd<'_>, listener: BorrowedFd<'_>) -> bool {
         let Some(queue) = &self.accept_queue else {
             return false;
         };
-        let delay = kvindex_os::accept_delay(stream.as_fd()).unwrap_or_default();
-        let queue_len = || kvindex_os::accept_queue_len(listener.as_fd()).unwrap_or(0);
+        let delay = kvindex_os::accept_delay(stream).unwrap_or_default();
+        let queue_len = || kvindex_os::accept_queue_len(listener).unwrap_or(0);
         queue.lock().is_stale(delay, queue_len, Instant::now())
     }
 

@@ -12,13 +12,15 @@ mod dropped_logs;
 mod limiter;
 mod metrics;
 mod origin;
+mod overload;
 mod protocol_detection;
+mod repoll;
 mod response_body;
 mod server;
 mod tls;
 
 pub use accept::{
-    ByteStream, ConnectionGate, HandshakeError, accept_connections, handshake, stopped,
+    ByteStream, ConnectionGate, HandshakeError, accept_connections, handshake, registered, stopped,
 };
 pub use allowance::{MAX_OVERHEAD_BYTES, ReceivedBody};
 pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, next_chunk, read_body};
@@ -28,6 +30,7 @@ pub use kvindex_os::SocketUser;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use origin::{HostCheck, has_foreign_origin};
+pub use overload::{OverloadGate, ServerLoad};
 pub use protocol_detection::HttpVersion;
 pub use response_body::size_hint_with;
 pub use server::{

@@ -121,6 +121,7 @@ fn open_with(limit: usize, scheme: Scheme, timeouts: Timeouts) -> Served {
             listener,
             remote: Remote::Client,
             limiter,
+            overload: None,
             tls_mode,
             timeouts,
         },

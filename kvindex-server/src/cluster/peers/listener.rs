@@ -73,6 +73,7 @@ pub fn serve_peers(
             listener,
             remote: Remote::Peer,
             limiter: ConnectionLimiter::new("peer", options.max_connections, options.metrics),
+            overload: None,
             tls_mode: options.tls.map_or(TlsMode::Plaintext, TlsMode::Peer),
             timeouts: Timeouts::default(),
         };

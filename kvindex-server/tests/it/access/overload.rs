@@ -245,6 +245,44 @@ async fn a_large_body_is_not_read_after_a_refusal_due_to_load() {
     assert!(answers.contains("HTTP/1.1 200"), "{answers}");
 }
 
+/// The node runs on the test's only thread, so it accepts each group of connections at once.
+#[tokio::test]
+async fn new_connections_are_refused_unread_only_after_a_query_has_waited_in_vain() {
+    let node = node_with_one_core().await;
+    let body = r#"{"prompt": {"model": "m", "token_ids": [1]}}"#;
+    let send = |timeout, body_bytes| {
+        let mut socket = std::net::TcpStream::connect(node.server.address()).unwrap();
+        let query = http1_head("root", timeout, body_bytes) + body;
+        socket.write_all(query.as_bytes()).unwrap();
+        kvindex_net::registered(socket).unwrap()
+    };
+    let burst = async || {
+        let sockets: Vec<_> = (0..30).map(|_| send("60S", body.len())).collect();
+        let responses = sockets.into_iter().map(async |mut socket| {
+            let mut response = [0; 1000];
+            let length = socket.read(&mut response).await.unwrap();
+            String::from_utf8_lossy(&response[..length]).into_owned()
+        });
+        let mut refusals = join_all(responses).await;
+        refusals.retain(|response| !response.starts_with("HTTP/1.1 200"));
+        refusals
+    };
+    assert_eq!(burst().await, Vec::<String>::new());
+
+    // Each of these uploads never ends, and holds a turn for 10 ms. So the last ones wait in vain.
+    let refusals = wait::until("patient callers are refused too", async || {
+        let _uploads: Vec<_> = (0..100).map(|_| send("100m", 1000)).collect();
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        wait::satisfies(burst().await, |refusals| !refusals.is_empty())
+    })
+    .await;
+    for refusal in refusals {
+        assert!(refusal.starts_with("HTTP/1.1 429"), "{refusal}");
+        assert!(refusal.contains("this node is overloaded"), "{refusal}");
+    }
+    wait::until("the overload ends", async || burst().await.is_empty()).await;
+}
+
 /// The node runs on the test's only thread, so it accepts nothing while that thread sleeps.
 #[cfg(target_os = "linux")]
 #[tokio::test]

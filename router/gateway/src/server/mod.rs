@@ -186,12 +186,13 @@ struct LeasingGate<'a> {
 impl ConnectionGate for LeasingGate<'_> {
     fn admit<'a>(
         &'a self,
-        socket: TcpStream,
+        socket: std::net::TcpStream,
         peer: SocketAddr,
-        _: &'a TcpListener,
+        _: std::os::fd::BorrowedFd<'a>,
     ) -> BoxFuture<'a, Option<BoxFuture<'static, ()>>> {
         Box::pin(async move {
             let lease = self.server.lease_connection().await;
+            let socket = kvindex_net::registered(socket)?;
             let connection = self
                 .server
                 .clone()
