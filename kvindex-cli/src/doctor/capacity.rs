@@ -10,9 +10,10 @@ use crate::units::counted;
 const CHECK: &str = "index size";
 const MIB: u64 = 1 << 20;
 
-/// Number of event streams at which `docs/operate/sizing.md` recommends more than the default three
-/// shards.
+/// The event streams, batches a second and entries at which `docs/operate/sizing.md` recommends
+/// more than the default three shards.
 const STREAMS_PER_THREE_SHARDS: u64 = 1000;
+const BATCHES_PER_THREE_SHARDS: u64 = 30_000;
 const ENTRIES_PER_THREE_SHARDS: u64 = 100_000_000;
 
 /// Checks that the engines' full caches fit within the index's memory cap. Returns `None` if no
@@ -47,19 +48,25 @@ pub(super) fn check(listed: &v1::ListWorkersResponse) -> Option<Finding> {
     Some(Finding::warning(CHECK, what, next))
 }
 
-/// Returns a warning if the fleet is too large for the cluster's number of shards.
-pub(super) fn check_shards(listed: &v1::ListWorkersResponse, shards: usize) -> Option<Finding> {
+/// Returns a warning if the fleet is too large for the cluster's number of shards. `pace` is the
+/// measured number of batches a second.
+pub(super) fn check_shards(
+    listed: &v1::ListWorkersResponse,
+    pace: u64,
+    shards: usize,
+) -> Option<Finding> {
     let streams = stream_count(listed);
     let entries = listed.workers.iter().filter_map(entries_when_full);
     let entries = entries.fold(0, u64::saturating_add);
     let full_shards = (3 * streams / STREAMS_PER_THREE_SHARDS)
+        .max(pace.saturating_mul(3) / BATCHES_PER_THREE_SHARDS)
         .max(entries.saturating_mul(3) / ENTRIES_PER_THREE_SHARDS);
     if shards == 0 || full_shards < shards as u64 {
         return None;
     }
     let what = format!(
-        "{streams} event streams and {entries} entries are too many for {shards}, because one core applies and \
-         loads a shard; events become visible later, and a restart takes longer",
+        "{streams} event streams, {pace} batches a second and {entries} entries are too many for {shards}, because \
+         one core applies and loads a shard; events become visible later, and a restart takes longer",
         shards = counted(shards, "shard")
     );
     let next = format!(
@@ -141,7 +148,7 @@ mod tests {
 
     #[test]
     fn large_fleet_is_advised_more_shards() {
-        let advice = |streams, blocks_each: u64, shards| {
+        let advice = |streams, blocks_each: u64, pace, shards| {
             let worker = v1::Worker {
                 served: Some(v1::Served {
                     block_size: 16,
@@ -155,13 +162,13 @@ mod tests {
                 workers: vec![worker],
                 ..v1::ListWorkersResponse::default()
             };
-            check_shards(&listed, shards).map(|finding| format!("{finding:?}"))
+            check_shards(&listed, pace, shards).map(|finding| format!("{finding:?}"))
         };
-        assert_eq!(advice(999, 100_000, 3), None);
-        for (streams, blocks_each) in [(1000, 0), (100, 1_000_000)] {
-            let warning = advice(streams, blocks_each, 3).unwrap();
+        assert_eq!(advice(999, 100_000, 29_999, 3), None);
+        for (streams, blocks_each, pace) in [(1000, 0, 0), (100, 1_000_000, 0), (150, 0, 30_000)] {
+            let warning = advice(streams, blocks_each, pace, 3).unwrap();
             assert!(warning.contains("--cluster-shards 9,"), "{warning}");
-            assert_eq!(advice(streams, blocks_each, 9), None);
+            assert_eq!(advice(streams, blocks_each, pace, 9), None);
         }
     }
 

@@ -4,6 +4,7 @@
 mod capacity;
 mod host_tier;
 mod open_queries;
+mod pace;
 mod pulls;
 mod report;
 mod running;

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::{
     ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SELF_CHECK, SERVING_CHECK, capacity, has_failed,
-    host_tier, open_queries, pulls, serving, shared_endpoints, stores, tokenizer,
+    host_tier, open_queries, pace, pulls, serving, shared_endpoints, stores, tokenizer,
 };
 use crate::connect::{self, ServerArgs};
 use crate::failure::{self, Failure};
@@ -72,6 +72,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             None
         }
     };
+    let listed_at = tokio::time::Instant::now();
     let status = kvindex_client::internal::probe_cluster(&client, Digests::Skip).await;
     let shards = status.as_ref().map_or(0, |status| status.shards.len());
     cluster(status, server, findings).await;
@@ -103,7 +104,9 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
         findings.extend(partial_streams(&listed.workers));
         findings.extend(super::snapshots::advice(&listed.workers));
         findings.extend(capacity::check(listed));
-        findings.extend(capacity::check_shards(listed, shards));
+        let pace = pace::measure(&client, &listed.workers, listed_at).await;
+        findings.extend(pace.finding());
+        findings.extend(capacity::check_shards(listed, pace.total as u64, shards));
         findings.extend(stores::check(listed));
         findings.extend(open_queries::check(listed));
         pools(listed, findings);
