@@ -42,6 +42,7 @@ from router.bench.arena.replicas import (
 )
 from router.bench.arena.routers import KEY_HEADER, Router, StickyTable, current_node
 from router.bench.arena.runs import (
+    TICKS_PER_SECOND,
     Case,
     CpuTicks,
     Runs,
@@ -49,6 +50,7 @@ from router.bench.arena.runs import (
     interval,
     is_disturbed,
     rotated,
+    session_ticks,
     start_with_empty_caches,
     verdict,
     with_interval,
@@ -94,6 +96,7 @@ FIGURES = {
     "throughput": ("throughput", "requests/s", 1),
     "router_cpu": ("router CPU per request", "ms", 1000),
     "node_cpu": ("node CPU per request", "ms", 1000),
+    "engine_cpu": ("engine CPU per request", "ms", 1000),
 }
 
 
@@ -214,7 +217,10 @@ def measure(case: Case, comparison: Comparison, engines: list[Vllm]) -> Row:
 
         cpu_before = {each: processes.cpu_seconds(each) for each in scope.processes}
         ticks_before = CpuTicks.read()
+        engine_sessions = {engine.process.pid for engine in engines}
+        engine_ticks_before = session_ticks(engine_sessions)
         requests, answers = load.play(addresses, case.seed)
+        engine_ticks = session_ticks(engine_sessions) - engine_ticks_before
         cpu_shares = CpuTicks.read().shares_since(ticks_before)
         cpu_per_request = {
             process: (processes.cpu_seconds(process) - before) / requests
@@ -232,6 +238,7 @@ def measure(case: Case, comparison: Comparison, engines: list[Vllm]) -> Row:
         **answer_figures(answers),
         "router_cpu": sum(cpu_per_request.values()),
         "node_cpu": node_cpu,
+        "engine_cpu": engine_ticks / TICKS_PER_SECOND / requests,
         **cpu_shares,
     }
 

@@ -5,6 +5,7 @@ import json
 import math
 import os
 import re
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ T_FACTORS = dict(
 )
 # A run is disturbed if other programs use a larger share of the machine. An idle one has a few percent.
 DISTURBED_SHARE = 0.1
+TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
@@ -101,6 +103,17 @@ class Runs:
         return hashlib.sha256(repr(conditions).encode()).hexdigest()[:16]
 
 
+def session_ticks(sessions: set[int]) -> int:
+    """Returns the clock ticks of the running processes in these sessions. See proc_pid_stat(5) for the fields."""
+    ticks = 0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            fields = path.read_text().rpartition(")")[2].split()
+            if int(fields[3]) in sessions:
+                ticks += int(fields[11]) + int(fields[12])
+    return ticks
+
+
 @dataclass(frozen=True)
 class CpuTicks:
     """Clock ticks of all cores since the machine started."""
@@ -113,19 +126,13 @@ class CpuTicks:
 
     @classmethod
     def read(cls):
-        """See proc_stat(5) and proc_pid_stat(5) for the fields."""
+        """See proc_stat(5) for the fields."""
         machine = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
         idle = sum(machine[3:5])
         sessions = {
             process.pid for scope in processes.scopes for process in scope.processes
         }
-        own = 0
-        for path in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(FileNotFoundError, ProcessLookupError):
-                fields = path.read_text().rpartition(")")[2].split()
-                session = int(fields[3])
-                if session in sessions or path.parent.name == str(os.getpid()):
-                    own += int(fields[11]) + int(fields[12])
+        own = session_ticks(sessions) + round(time.process_time() * TICKS_PER_SECOND)
         return cls(total=sum(machine), busy=sum(machine) - idle, own=own)
 
     def shares_since(self, earlier):
