@@ -35,7 +35,7 @@ async fn until_applied(rig: &Rig, seq: u64) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn small_batch_waits_for_the_tick_which_is_longer_in_a_cluster() {
-    for (is_replicated, expected_ms) in [(false, 33..=36), (true, 73..=76)] {
+    for (is_replicated, expected_ms) in [(false, 33..=36), (true, 58..=61)] {
         let rig = after_a_tick(is_replicated).await;
         rig.publish_padded(LARGE_BATCH_BYTES - 100);
         let waited_ms = until_applied(&rig, 2).await.as_millis();
@@ -61,7 +61,7 @@ async fn large_batch_is_proposed_at_once_with_the_small_ones_before_it() {
 
 #[tokio::test(start_paused = true)]
 async fn proposals_do_not_grow_with_the_pace() {
-    for (pause_ms, bytes, max_proposals) in [(5, 0, 30), (1, 0, 30), (1, LARGE_BATCH_BYTES, 340)] {
+    for (pause_ms, bytes, max_proposals) in [(5, 0, 30), (1, 0, 30), (1, LARGE_BATCH_BYTES, 150)] {
         let rig = after_a_tick(false).await;
         rig.engine.0.lock().has_queue = true;
         let before = rig.sink.proposals.load(Relaxed);
@@ -85,7 +85,7 @@ async fn stream_on_standby_keeps_up_although_its_queue_fills_between_two_ticks()
         rig.publish();
         sleep(MS).await;
         let unread = published - (rig.status().received - before);
-        assert!(unread <= 80, "{unread} of {published} are unread");
+        assert!(unread <= 65, "{unread} of {published} are unread");
     }
 }
 

@@ -41,7 +41,7 @@
 //! - The kernel's socket buffers, each connection's fixed buffers and the batch that is being
 //!   decoded are not counted. The properties of a handshake count once, but libzmq stores them
 //!   twice.
-//! - Each stream queues up to nine batches while its reader is busy, and the first streams 33. If
+//! - Each stream queues up to nine batches while its reader is busy, and the first few 33. If
 //!   these exceed the limit together, connections of valid engines are closed too. Without a replay
 //!   socket, that loses batches.
 //! - A publisher that sends ZeroMQ heartbeats can abort the process; see `QUEUED_MESSAGES`.
