@@ -9,6 +9,7 @@ use kvindex_testkit::engine::{Event, ScriptedEngine, StatusCode};
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestCluster, TestNode, config};
 use serde_json::{Value, json};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::discovery::engines::ready_pod;
 use crate::discovery::rig::{Kube, discovered, key};
@@ -134,8 +135,13 @@ async fn try_request(node: &TestNode, request: &Value) -> Value {
 }
 
 pub(super) async fn wait_for_plan(node: &TestNode, request: &Value, plan: &str) -> Value {
+    static NEXT_SCOPE: AtomicU64 = AtomicU64::new(1);
     wait::until(format!("the plan is: {plan}"), async || {
-        let response = try_request(node, request).await;
+        // If forwarding times out, two nodes reserve an engine, and one may miss the cancellation.
+        // It would then count the prompt as cached there for all later requests of its scope.
+        let mut request = request.clone();
+        request["scope"] = NEXT_SCOPE.fetch_add(1, Ordering::Relaxed).into();
+        let response = try_request(node, &request).await;
         wait::satisfies(response, |response| in_words(response) == plan)
     })
     .await
