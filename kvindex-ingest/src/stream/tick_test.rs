@@ -61,7 +61,8 @@ async fn large_batch_is_proposed_at_once_with_the_small_ones_before_it() {
 
 #[tokio::test(start_paused = true)]
 async fn proposals_do_not_grow_with_the_pace() {
-    for (pause_ms, bytes, max_proposals) in [(5, 0, 30), (1, 0, 30), (2, LARGE_BATCH_BYTES, 150)] {
+    // A second has 29 ticks for small batches, and 143 more for large ones.
+    for (pause_ms, bytes, max_proposals) in [(5, 0, 30), (1, 0, 30), (2, LARGE_BATCH_BYTES, 175)] {
         let rig = after_a_tick(false).await;
         rig.engine.0.lock().has_queue = true;
         let before = rig.sink.proposals.load(Relaxed);
