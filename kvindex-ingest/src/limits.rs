@@ -85,7 +85,7 @@ pub(crate) const QUEUED_MESSAGES: usize = 8;
 pub(crate) const LONG_QUEUE_MESSAGES: usize = 32;
 
 /// Bytes of the byte budget for each stream with a long queue. With batches of 50 KB, the longer
-/// queues together then take 1/32 of the budget. With an eighth, a large fleet's full queues made the
-/// watchdog close connections.
+/// queues together then take 1/32 of the budget. With a larger share, a large fleet's full queues can
+/// make the watchdog close connections.
 pub(crate) const BUDGET_PER_LONG_QUEUE: usize =
     32 * (LONG_QUEUE_MESSAGES - QUEUED_MESSAGES) * 50_000;

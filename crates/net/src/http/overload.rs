@@ -10,9 +10,9 @@
 //! - An address that connects much less often than the others has places of its own.
 //! - An address with a large share of the connections may be a proxy, which would take a reset for
 //!   a failure of the server. So it gets a fixed response, unless the port has TLS. Other
-//!   connections are only closed, which costs half as much.
-//! - Such an address may also carry probes and scrapes, so its requests without a body pass. So does
-//!   HTTP/2, whose callers keep their connections.
+//!   connections are only closed, which is cheaper.
+//! - Such an address may also carry probes and scrapes, so its `GET`, `HEAD` and `OPTIONS` requests
+//!   pass. So does HTTP/2, whose callers keep their connections.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -29,7 +29,7 @@ use super::tls;
 /// How long a connection holds its place without sending a request.
 const MAX_SILENCE: Duration = Duration::from_millis(100);
 
-/// How long a connection holds its place at most, so that slow uploads keep nobody out.
+/// Time limit for holding a place. Without it, a few slow uploads would block all new connections.
 const MAX_PLACE_TIME: Duration = Duration::from_secs(1);
 
 /// The gate stays open below this many recent connections for each place. Refusing them one by one
@@ -60,6 +60,7 @@ pub(super) enum Admission {
     FreePlace,
     /// Serve it only if [`OverloadGate::refuse_query`] does not refuse it.
     Respond,
+    /// Close it without a response.
     Close,
 }
 
