@@ -173,15 +173,11 @@ def test_closed_socket_does_not_count_as_roots(node):
     for _ in range(20):
         with as_user(OTHER_USER), socket.socket() as client:
             client.connect(("127.0.0.1", node.port))
-            client.sendall(request)
+            # With further bytes in its buffer, the node runs the call before it notices the close.
+            client.sendall(request + b"GET")
     node.process.send_signal(signal.SIGCONT)
     refusals = 'api_refused_total{reason="denied"}'
-    # The node drops a call unseen if it notices the closed connection first.
-    until("calls are refused", lambda: node.metric(refusals))
-    until(
-        "the connections have ended",
-        lambda: node.metric('connections{listener="public"}') < 5,
-    )
+    until("all calls are refused", lambda: node.metric(refusals) == 20)
     assert node.workers() == []
 
 
