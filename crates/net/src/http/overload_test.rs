@@ -189,6 +189,21 @@ async fn refused_client_gets_a_whole_response_and_can_go_on_sending() {
 }
 
 #[tokio::test]
+async fn refused_tls_client_gets_no_plain_text() {
+    let load = Arc::new(Load::default());
+    load.is_overloaded.store(true, SeqCst);
+    let gate = OverloadGate::new(load, 0, "{}");
+    let listener = crate::listen(([127, 0, 0, 1], 0).into()).unwrap();
+    let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    client.write_all(&[tls::HANDSHAKE, 3, 1, 0]).unwrap();
+    let (mut server, _) = listener.accept().await.unwrap();
+    server.readable().await.unwrap();
+    assert!(gate.refuse_query(&server).await);
+    server.shutdown().await.unwrap();
+    assert_eq!(std::io::Read::read(&mut client, &mut [0; 100]).unwrap(), 0);
+}
+
+#[tokio::test]
 async fn connection_of_one_among_many_addresses_is_closed_without_a_response() {
     let load = Arc::new(Load::default());
     load.is_overloaded.store(true, SeqCst);
