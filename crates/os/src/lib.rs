@@ -14,7 +14,6 @@
 //! | [`ReadCounter`], [`threads_named`], [`abort_tcp`] | the limit on ZeroMQ's memory | no limit, and a warning |
 //! | [`set_ack_timeout`] | closing dead connections | slower, and a warning |
 //! | [`receive_silence`] | noticing that TCP has stalled after a pause | such a stream is `live` too early |
-//! | [`accept_delay`], [`accept_queue_len`] | closing stale connections under overload | they are served |
 //! | [`socket_user`] | refusing the changes of other local users | all are trusted, and a warning |
 //! | [`limit_unsent_bytes`] | heartbeats beside large messages | they wait longer |
 //! | [`control_group_limit`] | the default size of the index | the physical memory counts |
@@ -42,9 +41,9 @@ use std::time::Duration;
 pub use system::process_usage;
 pub use system::{
     CAN_FIND_SOCKET_USER, CAN_FLUSH_FILE_SYSTEM, CAN_MEASURE_SOCKETS, CAN_SET_ACK_TIMEOUT,
-    ReadCounter, ThreadMemory, abort_tcp, accept_delay, accept_queue_len, control_group_limit,
-    flush_file_system, limit_unsent_bytes, raise_open_file_limit, receive_silence, set_ack_timeout,
-    socket_user, threads_named,
+    ReadCounter, ThreadMemory, abort_tcp, control_group_limit, flush_file_system,
+    limit_unsent_bytes, raise_open_file_limit, receive_silence, set_ack_timeout, socket_user,
+    threads_named,
 };
 
 /// The memory limit of a control group (cgroup).

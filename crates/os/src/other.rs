@@ -70,19 +70,7 @@ pub fn abort_tcp(_socket: BorrowedFd<'_>) {}
 
 /// Returns `None`.
 #[must_use]
-pub fn accept_delay(_connection: BorrowedFd<'_>) -> Option<Duration> {
-    None
-}
-
-/// Returns `None`.
-#[must_use]
 pub fn receive_silence(_connection: BorrowedFd<'_>) -> Option<Duration> {
-    None
-}
-
-/// Returns `None`.
-#[must_use]
-pub fn accept_queue_len(_listener: BorrowedFd<'_>) -> Option<u32> {
     None
 }
 

@@ -19,13 +19,11 @@
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::accept_queue::AcceptQueue;
 use super::activity::{Activity, ConnectionUse};
 use super::metrics::NetMetrics;
 use crate::log_throttle::LogThrottle;
@@ -57,8 +55,6 @@ pub struct ConnectionLimiter {
     open: Arc<Mutex<OpenConnections>>,
     /// One permit for each socket that may be open.
     descriptors: Arc<Semaphore>,
-    /// Set if the listener closes stale connections.
-    accept_queue: Option<Mutex<AcceptQueue>>,
     metrics: NetMetrics,
     evictions: LogThrottle,
     refusals: LogThrottle,
@@ -179,20 +175,9 @@ impl ConnectionLimiter {
             limit,
             open: Arc::default(),
             descriptors: Arc::new(Semaphore::new(limit + SPARE_DESCRIPTORS)),
-            accept_queue: None,
             metrics,
             evictions: LogThrottle::default(),
             refusals,
-        }
-    }
-
-    /// Makes the limiter close connections unread if they have waited too long in a standing
-    /// accept queue. For listeners whose callers have short timeouts. Needs Linux.
-    #[must_use]
-    pub fn closing_stale_connections(self) -> Self {
-        Self {
-            accept_queue: Some(Mutex::default()),
-            ..self
         }
     }
 
@@ -200,40 +185,14 @@ impl ConnectionLimiter {
     /// must be held until the socket is closed.
     pub(crate) async fn admit(
         &self,
-        stream: BorrowedFd<'_>,
         from: IpAddr,
-        listener: BorrowedFd<'_>,
     ) -> Option<(ConnectionPermit, OwnedSemaphorePermit)> {
         let descriptor = Arc::clone(&self.descriptors).acquire_owned().await.ok()?;
-        if self.is_stale(stream, listener) {
-            self.record_stale();
-            return None;
-        }
         Some((self.try_accept(from)?, descriptor))
     }
 
     pub(crate) fn record_failed_accept(&self) {
         self.metrics.accept_failed(self.listener);
-    }
-
-    fn is_stale(&self, stream: BorrowedFd<'_>, listener: BorrowedFd<'_>) -> bool {
-        let Some(queue) = &self.accept_queue else {
-            return false;
-        };
-        let delay = kvindex_os::accept_delay(stream).unwrap_or_default();
-        let queue_len = || kvindex_os::accept_queue_len(listener).unwrap_or(0);
-        queue.lock().is_stale(delay, queue_len, Instant::now())
-    }
-
-    fn record_stale(&self) {
-        let listener = self.listener;
-        self.metrics.refused(listener);
-        if self.refusals.is_due() {
-            tracing::warn!(
-                listener,
-                "connection refused: it waited too long to be accepted; this process is overloaded or was stalled"
-            );
-        }
     }
 
     /// Registers a connection, evicting another one if the limit requires it. Returns `None` if the

@@ -60,7 +60,7 @@ impl NetMetrics {
         );
         registry.register(
             "connections_refused",
-            "Connections closed unread, because too many were open or they waited too long to be accepted",
+            "Connections closed unread, because too many were open",
             self.refused.clone(),
         );
         registry.register(

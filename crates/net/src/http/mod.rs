@@ -2,7 +2,6 @@
 //! engines' events does not compile this module.
 
 mod accept;
-mod accept_queue;
 mod activity;
 mod allowance;
 mod client;

@@ -15,10 +15,7 @@ pub use control_group::control_group_limit;
 #[cfg(feature = "process-usage")]
 pub use process::process_usage;
 pub use sock_diag::socket_user;
-pub use socket::{
-    ReadCounter, abort_tcp, accept_delay, accept_queue_len, limit_unsent_bytes, receive_silence,
-    set_ack_timeout,
-};
+pub use socket::{ReadCounter, abort_tcp, limit_unsent_bytes, receive_silence, set_ack_timeout};
 pub use threads::{ThreadMemory, threads_named};
 
 /// Whether [`ReadCounter`] and [`threads_named`] work.

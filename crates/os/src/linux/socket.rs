@@ -24,17 +24,6 @@ pub fn limit_unsent_bytes(socket: &SockRef<'_>, bytes: u32) -> io::Result<()> {
     socket.set_tcp_notsent_lowat(bytes)
 }
 
-/// Returns how long a TCP connection has waited to be accepted, to within a kernel tick. Call it
-/// before anything is sent.
-#[must_use]
-pub fn accept_delay(connection: BorrowedFd<'_>) -> Option<Duration> {
-    // Until data is sent, this field counts from the end of the TCP handshake.
-    const AT: usize = std::mem::offset_of!(libc::tcp_info, tcpi_last_data_sent);
-    let info: [u8; AT + 4] = option(connection, libc::IPPROTO_TCP, libc::TCP_INFO)?;
-    let millis = u32::from_ne_bytes(*info.last_chunk()?);
-    Some(Duration::from_millis(millis.into()))
-}
-
 /// Returns the time since a TCP connection last received data, to within a kernel tick.
 #[must_use]
 pub fn receive_silence(connection: BorrowedFd<'_>) -> Option<Duration> {
@@ -42,15 +31,6 @@ pub fn receive_silence(connection: BorrowedFd<'_>) -> Option<Duration> {
     let info: [u8; AT + 4] = option(connection, libc::IPPROTO_TCP, libc::TCP_INFO)?;
     let millis = u32::from_ne_bytes(*info.last_chunk()?);
     Some(Duration::from_millis(millis.into()))
-}
-
-/// Returns the number of connections that wait to be accepted by a TCP listener.
-#[must_use]
-pub fn accept_queue_len(listener: BorrowedFd<'_>) -> Option<u32> {
-    // Linux reuses this field for listeners; see `tcp_get_info` in net/ipv4/tcp.c.
-    const AT: usize = std::mem::offset_of!(libc::tcp_info, tcpi_unacked);
-    let info: [u8; AT + 4] = option(listener, libc::IPPROTO_TCP, libc::TCP_INFO)?;
-    Some(u32::from_ne_bytes(*info.last_chunk()?))
 }
 
 /// Counts the bytes that a library has read from one of its sockets.

@@ -284,9 +284,8 @@ async fn new_connections_are_refused_unread_only_after_a_query_has_waited_in_vai
 }
 
 /// The node runs on the test's only thread, so it accepts nothing while that thread sleeps.
-#[cfg(target_os = "linux")]
 #[tokio::test]
-async fn connections_that_queued_during_a_stall_are_closed_unread() {
+async fn connections_that_queued_during_a_stall_are_served() {
     const CONNECTIONS: usize = 100;
     let node = node_with_one_core().await;
     let send = |_| {
@@ -299,11 +298,8 @@ async fn connections_that_queued_during_a_stall_are_closed_unread() {
     std::thread::sleep(Duration::from_secs(2));
 
     let answers = join_all(sockets.into_iter().map(read_until_closed)).await;
-    let closed = answers.iter().take_while(|text| text.is_empty()).count();
-    assert!((CONNECTIONS / 2..CONNECTIONS).contains(&closed), "{closed}");
-    assert!(answers[closed..].iter().all(|text| text.contains("200 OK")));
-    let series = r#"kvindex_connections_refused_total{listener="public"}"#;
-    assert_eq!(node.metric("root", series).await, closed as u64);
+    let served = answers.iter().filter(|text| text.contains("200 OK"));
+    assert_eq!(served.count(), CONNECTIONS);
 }
 
 #[tokio::test(flavor = "multi_thread")]

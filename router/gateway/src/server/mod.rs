@@ -184,12 +184,11 @@ struct LeasingGate<'a> {
 }
 
 impl ConnectionGate for LeasingGate<'_> {
-    fn admit<'a>(
-        &'a self,
+    fn admit(
+        &self,
         socket: std::net::TcpStream,
         peer: SocketAddr,
-        _: std::os::fd::BorrowedFd<'a>,
-    ) -> BoxFuture<'a, Option<BoxFuture<'static, ()>>> {
+    ) -> BoxFuture<'_, Option<BoxFuture<'static, ()>>> {
         Box::pin(async move {
             let lease = self.server.lease_connection().await;
             let socket = kvindex_net::registered(socket)?;
