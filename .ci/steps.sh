@@ -13,15 +13,18 @@ fi
 export CI=true
 
 # The groups together are all steps, with the cheap ones first.
-lints=(format new_files released dependencies clippy rustdoc api packages)
-rust=(build generated demo benchmarks tests other_tests)
+lints=(format new_files released dependencies clippy rustdoc api)
+rust=(build generated demo tests other_tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
-engines=(e2e-engines e2e-late_join e2e-readme e2e-fleets e2e-stores)
+engines=(e2e-engines e2e-late_join e2e-readme)
+# With these steps, a run on two slow cores takes more than 90 minutes. So they belong to `long`, but on GitHub each pull
+# request runs them as another job.
+slow=(tool_lints packages benchmarks e2e-kubernetes e2e-fleets e2e-stores e2e-match_router)
 # These files need a second build, many engines or long waits, which do not fit into a run on two slow cores. They run
 # if they are named, if .ci/check selects them, and in .ci/nightly.
-long=(e2e-game_day e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade e2e-growth e2e-request_log
-    e2e-released e2e-chart_upgrade e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart e2e-llm_d_simulator e2e-life_cycle e2e-models
-    e2e-eviction_age e2e-snapshots e2e-behind go)
+long=("${slow[@]}" e2e-game_day e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade e2e-growth
+    e2e-request_log e2e-released e2e-chart_upgrade e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart
+    e2e-llm_d_simulator e2e-life_cycle e2e-models e2e-eviction_age e2e-snapshots e2e-behind go)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"
@@ -105,6 +108,12 @@ step_dependencies() {
 step_clippy() {
     need "Run: rustup component add clippy" cargo clippy --version
     cargo clippy --workspace --all-targets --locked --keep-going -- -D warnings
+}
+
+# Lints the fuzz targets and the generator of the protocol's code. The targets have their own lock file and profile, so
+# this checks the server and its dependencies a second time.
+step_tool_lints() {
+    need "Run: rustup component add clippy" cargo clippy --version
     for manifest in testing/fuzz/Cargo.toml proto/codegen/Cargo.toml; do
         # A lint links nothing, so libFuzzer is not compiled if its build script is given a path.
         CUSTOM_LIBFUZZER_PATH="$PWD/target/libfuzzer.a" \

@@ -14,8 +14,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The groups of .ci/steps.sh. Of the group `long`, only the step `go` runs here, and the rest at night.
-        group: [lints, rust, engines, e2e, go]
+        # The groups of .ci/steps.sh. Of the group `long`, only `slow` and the step `go` run here, and the rest at night.
+        group: [lints, rust, engines, e2e, slow, go]
     runs-on: ubuntu-24.04
     # The end-to-end tests unpack packages of Debian 12, and create namespaces as root.
     container:
