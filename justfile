@@ -8,7 +8,7 @@ default:
 check *args:
     .ci/check {{ args }}
 
-# Everything CI checks; `just verify clippy` runs only this step.
+# CI's default steps; `just verify clippy` runs only this step.
 verify *steps:
     bash .ci/run {{ steps }}
 

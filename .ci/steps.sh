@@ -20,8 +20,8 @@ engines=(e2e-engines e2e-late_join e2e-readme)
 # With these steps, a run on two slow cores takes more than 90 minutes. So they belong to `long`, but on GitHub each pull
 # request runs them as another job.
 slow=(tool_lints packages benchmarks e2e-kubernetes e2e-fleets e2e-stores e2e-match_router)
-# These files need a second build, many engines or long waits, which do not fit into a run on two slow cores. They run
-# if they are named, if .ci/check selects them, and in .ci/nightly.
+# The other steps here need a second build, many engines or long waits. All run if they are named, if .ci/check selects
+# them, and in .ci/nightly.
 long=("${slow[@]}" e2e-game_day e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade e2e-growth
     e2e-request_log e2e-released e2e-chart_upgrade e2e-istiod e2e-envoy_ai_gateway e2e-llm_d e2e-llm_d_chart
     e2e-llm_d_simulator e2e-life_cycle e2e-models e2e-eviction_age e2e-snapshots e2e-behind go)
